@@ -44,7 +44,7 @@ class ReplayBudget:
         self.spare_memory_bytes = FOREVER
         """What the machine has left for a replay. The server keeps it current."""
         self.least_bytes = turn.settings.replay_bytes
-        """What a replay may take in any case. A small machine lowers it."""
+        """The memory that a replay may take in any case. A small machine lowers it."""
         self._turn = turn
         self._groups = groups
         self._check_at_bytes = 0
@@ -58,7 +58,7 @@ class ReplayBudget:
         if not self._is_exceeded(groups):
             self._check_at_bytes = turn.applied_bytes + self.least_bytes // CHECKS
             return None
-        longest = max(groups, key=_memory)
+        longest = max(groups, key=_cost)
         return longest if can_save(longest) else None
 
     def is_overrun(self) -> bool:
@@ -76,18 +76,28 @@ class ReplayBudget:
     def _is_exceeded(self, groups: list[Group]) -> bool:
         entries = sum(group.growth.replay_entries for group in groups)
         size = sum(group.growth.replay_bytes for group in groups)
-        size += min(size, ENTRY_WORK_BYTES * entries)
-        if size <= self.least_bytes:
+        work = sum(map(_work, groups))
+        if size <= self.least_bytes and work <= self._turn.settings.replay_bytes:
             return False
         operations = entries + sum(group.growth.replay_operations for group in groups)
         saved_bytes = sum(group.snapshot.size for group in groups if group.snapshot)
         records = sum(group.growth.count_records(group.replica.size) for group in groups)
         records += saved_bytes // RECORD_BYTES
         return (
-            size > BYTES_SHARE * saved_bytes
+            work > BYTES_SHARE * saved_bytes
             or sum(map(_memory, groups)) > self.spare_memory_bytes
             or operations > OPERATIONS_SHARE * records
         )
+
+
+def _work(group: Group) -> int:
+    """The bytes of batches that would take as long to replay as the group's entries."""
+    size = group.growth.replay_bytes
+    return size + min(size, ENTRY_WORK_BYTES * group.growth.replay_entries)
+
+
+def _cost(group: Group) -> int:
+    return _work(group) + OPERATION_BYTES * group.growth.replay_operations
 
 
 def _memory(group: Group) -> int:

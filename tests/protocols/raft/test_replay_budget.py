@@ -55,11 +55,12 @@ def test_operations_count_against_the_records_that_a_restart_restores(monkeypatc
     assert entries_until_a_snapshot(600_000, 80, 1e9) == 7
 
 
-def snapshots_under_a_steady_load(writes_per_entry, write_bytes):
+def snapshots_under_a_steady_load(writes_per_entry, write_bytes, least_bytes=40_000):
     cluster = RaftCluster(1, settings=Settings(replay_bytes=40_000))
     cluster.set_deadline("n1", cluster.time, 0)
     cluster.advance(0.01)
     node = cluster.nodes["n1"]
+    node.snapshots.replay_budget.least_bytes = least_bytes
     applied_bytes = node.snapshots.turn.applied_bytes
     while node.snapshots.turn.applied_bytes < applied_bytes + 250_000:
         cluster.propose("n1", *["x" * write_bytes] * writes_per_entry, token=object())
@@ -84,3 +85,8 @@ def test_lone_writes_halve_the_replay_and_at_most_double_the_snapshots(
     by_bytes = snapshots_under_a_steady_load(writes_per_entry, write_bytes)
     assert by_bytes > 3
     assert least <= taken / by_bytes <= most
+
+
+def test_the_lower_budget_of_a_small_node_adds_no_snapshots_for_lone_writes():
+    on_a_small_node = snapshots_under_a_steady_load(1, 400, least_bytes=29_000)
+    assert on_a_small_node <= snapshots_under_a_steady_load(1, 400)
