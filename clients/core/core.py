@@ -272,10 +272,13 @@ class Core:
         if partition is not None:
             self._outbox.query_partition(partition, plugin, query)
 
-    def answer(self, group: GroupId, plugin: str, query: Query) -> None:
-        """As `send_oneway`, but to the node whose notification is being handled. It may lead the
-        partition without this client knowing."""
+    def answer_leader(self, group: GroupId, term: int, plugin: str, query: Query) -> None:
+        """As `send_oneway`, but to the node whose notification is being handled. That node leads
+        the partition in `term`, so later calls avoid an earlier leader, which may be frozen."""
         self._outbox.query_group_at(self._notifier, group, plugin, query)
+        self._routes.on_term(group, term)
+        for handler in self.leader_handlers:
+            handler(self._notifier, [(group, term, 0)], self._routes.count)
 
     def handle_node_responses(self, plugin: str, handler: NodeHandler) -> None:
         """Pass responses to `query_node` to `handler`. The core does not retry such queries."""

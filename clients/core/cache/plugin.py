@@ -230,7 +230,9 @@ class CacheClientPlugin(ClientPlugin):
                 self._core.links.on_response(self._core.leader_of(notification.group) or "")
             self.cacher.granted(notification.group, notification.grants)
             for group, renunciation in self.cacher.take_renunciations():
-                self._core.answer(group, PLUGIN, NearRequest(renunciation))
+                self._core.answer_leader(
+                    group, renunciation.renounced, PLUGIN, NearRequest(renunciation)
+                )
             self._complete_reads()
 
     def _on_published(self, publisher: NodeId, message: Message, now: float) -> None:

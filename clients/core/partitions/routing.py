@@ -95,6 +95,12 @@ class PartitionMap:
             if group.leader == endpoint:
                 group.log_time_at = LONG_AGO
 
+    def on_term(self, number: GroupId, term: int) -> None:
+        """Hold new requests for a partition that has a later term, until its leader reports."""
+        group = self.groups.get(number)
+        if group is not None and term > group.term:
+            group.log_time_at = LONG_AGO
+
     def redirect(self, endpoint: str, group: Partition, failure: Failure, now: float) -> None:
         """Follow the leader notification of a node that no longer leads, and verify it by
         discovery."""

@@ -126,6 +126,7 @@ class Cacher:
         self._clock = clock
         self._unleased: dict[int, Lease] = {}  # By group, for lines that serve only bounded reads.
         self._renounced: dict[int, int] = {}  # By group, the term whose home has asked.
+        self._answered: dict[int, int] = {}  # By group, the term whose home got its answer.
         # Send times by message number, kept for as long as a lease could count from them.
         self._sent: OrderedDict[int, float] = OrderedDict()
         self._timeout_s = timeout_s
@@ -270,8 +271,9 @@ class Cacher:
     def granted(self, group: int, grants: LineGrants) -> None:
         lease = self._lease(group, grants.term, grants.session)
         if grants.renounce:
-            if not self.dirty.has_lines_of(group):
+            if not self.dirty.has_lines_of(group) and self._answered.get(group) != grants.term:
                 self._renounced[group] = grants.term
+                self._answered[group] = grants.term
             return
         sent = self._sent.get(grants.leased) if grants.leased else None
         self._invalidate(group, grants.owed)

@@ -558,7 +558,7 @@ class Home:
         """Start everything that arrived in this turn."""
         now = self.port.now()
         if now >= self.takeover.due_at:
-            self.takeover.begin()
+            self.takeover.on_deadline()
         if not self.backend.ready:
             self.backend.prepare()
         elif self.serving or now >= self.serving_at:

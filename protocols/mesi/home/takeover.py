@@ -4,11 +4,13 @@ Once it has applied the log, it asks each listed cacher (`holder_list.py`) to re
 If all do, only the previous home's own confirmation is left to wait for. A cacher that is silent,
 has a dirty line or is of an older release does not answer, and the home waits for a full lease.
 
-Each cacher is asked once, because a lost request costs only that wait. Repeats would come just when
-the nodes are too busy to read the answers.
+A cacher that owes its answer is asked only once more, because a lost request costs only that wait.
+Further repeats would come just when the nodes are too busy to read the answers.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from ... import features
 from ...plugin import FOREVER
@@ -17,6 +19,9 @@ from ..timing import RENOUNCED_TAKEOVER_S
 from .backend import Host
 from .holder_list import route_of
 from .outbox import Send
+
+REPEAT_S = 0.15
+"""A client of release 0.7 answers the leader that it knows, and finds this home in that time."""
 
 
 class Takeover:
@@ -32,10 +37,13 @@ class Takeover:
         """None until the log is applied."""
         self._has_ended = False
 
-    def begin(self) -> None:
-        """Wait for the log, and then ask the holders. Call it once `due_at` has come."""
+    def on_deadline(self) -> None:
+        """Wait for the log, or repeat the request. Call it once `due_at` has come."""
         self.due_at = FOREVER
-        self._home.read_barrier(self._on_log_applied)
+        if self._owing is None:
+            self._home.read_barrier(self._on_log_applied)
+        else:
+            self._ask(self._owing)
 
     def _on_log_applied(self, confirmed: bool) -> None:
         home = self._home
@@ -43,10 +51,14 @@ class Takeover:
         if not confirmed or listed is None or self._has_ended:
             return
         self._owing = dict(listed)
-        request = LineGrants(home.term, renounce=True)
-        for cacher in listed:
-            self._send(home.group, route_of(cacher), cacher, request)
+        self.due_at = home.port.now() + REPEAT_S
+        self._ask(self._owing)
         self._serve_if_renounced()
+
+    def _ask(self, cachers: Iterable[str]) -> None:
+        request = LineGrants(self._home.term, renounce=True)
+        for cacher in list(cachers):
+            self._send(self._home.group, route_of(cacher), cacher, request)
 
     def on_renounced(self, cacher: str, term: int) -> None:
         if term == self._home.term and self._owing and cacher in self._owing:
@@ -55,6 +67,7 @@ class Takeover:
 
     def _serve_if_renounced(self) -> None:
         if self._owing == {}:
+            self.due_at = FOREVER
             self._home.serving_at = min(self._home.serving_at, self._earliest)
 
     def end(self) -> None:

@@ -8,6 +8,7 @@ from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.home.directory import IDLE_S
 from coterie.protocols.mesi.home.holder_list import DEPARTURES_MAX, HOLD_S
 from coterie.protocols.mesi.home.home import SWEEP_S
+from coterie.protocols.mesi.home.takeover import REPEAT_S
 from coterie.protocols.mesi.messages import LineRequests
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import RENOUNCED_TAKEOVER_S, ROUND_S, TAKEOVER_S
@@ -64,15 +65,25 @@ def test_a_silent_holder_keeps_its_lease():
     assert harness.home.serving
 
 
-def test_a_holder_is_asked_once_however_late_it_answers():
+def test_a_holder_is_asked_twice_however_late_it_answers():
     harness = holding("1", "2")
     fail_over(harness)
     harness.confirm()
     for _ in range(10):
         harness.tick(SOON_S / 2, wake=False)
-    assert [to for to, _ in harness.wire] == ["1", "2"]
+    assert [to for to, _ in harness.wire] == ["1", "2", "1", "2"]
     assert not harness.home.serving
     wait(harness, 0)
+    assert harness.home.serving
+
+
+def test_a_holder_that_missed_the_first_request_answers_the_second():
+    harness = holding("1")
+    harness.cut_off = ("1",)
+    fail_over(harness)
+    wait(harness, SOON_S)
+    harness.cut_off = ()
+    wait(harness, REPEAT_S)
     assert harness.home.serving
 
 
