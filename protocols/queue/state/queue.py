@@ -67,6 +67,7 @@ from .garbage import free_all, free_dead, free_ready
 from .lease_runs import RUN_MIN, plain_run
 from .outcomes import Outcomes
 from .records import (
+    BULK_MIN,
     DEAD_MAX,
     LEASE_BYTES,
     LEASED_MAX,
@@ -164,6 +165,11 @@ class Queue:
             self._put_fresh(first, rows, moment, total)
             return Stored(tuple(range(first, first + len(rows))))
         self._drops_left = STEP + len(rows)
+        if len(rows) >= BULK_MIN and _are_only_delayed(rows):
+            total = sum(map(size, rows))
+            if self.has_room(len(rows), total):
+                self._put_all_delayed(first, rows, moment, total)
+                return Stored(tuple(range(first, first + len(rows))))
         if put.atomic:
             return self._put_atomic(first, rows, moment)
         return self._put_each(first, rows, moment)
@@ -325,6 +331,17 @@ class Queue:
             self._delay(record, moment, row.delay_us)
         else:
             self.store.put_waiting(record)
+
+    def _put_all_delayed(self, first: int, rows: Sequence[Row], moment: Moment, total: int) -> None:
+        """As `_put_record` for delayed rows of `total` bytes, without groups."""
+        at_us = moment.real_time_us
+        records = [
+            Record(message, row, at_us, due_us=_due_us(row, at_us, moment, row.delay_us))
+            for message, row in enumerate(rows, first)
+        ]
+        self.put_count += len(rows)
+        self.store.usage.add_resident_records(range(first, first + len(rows)), rows, total)
+        self.store.put_all_delayed(records, total)
 
     # --- leases ---------------------------------------------------------------------------------
 
@@ -689,10 +706,7 @@ class Queue:
             self.store.put_waiting(replace(record, due_us=ready_us))
 
     def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
-        """A delay ends with the ttl at the latest, so that an expired message blocks nothing."""
-        due_us = moment.real_time_us + delay_us
-        if record.row.ttl_us and moment.supports(features.TTL_ENDS_DELAY):
-            due_us = min(due_us, record.expires_us)
+        due_us = _due_us(record.row, record.at_us, moment, delay_us)
         self.store.put_delayed(replace(record, due_us=due_us))
 
     def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
@@ -818,6 +832,20 @@ class Queue:
 def _needs_record(row: Row) -> bool:
     """Whether the row cannot be stored in a batch."""
     return bool(row.delay_us or row.ttl_us or row.group)
+
+
+def _are_only_delayed(rows: Sequence[Row]) -> bool:
+    """Whether each row has a delay, and needs neither a group nor deduplication."""
+    return all(row.delay_us and not row.group and not row.dedup_id for row in rows)
+
+
+def _due_us(row: Row, put_at_us: int, moment: Moment, delay_us: int) -> int:
+    """When a delay that starts now ends. That is with the ttl at the latest, so that an expired
+    message blocks nothing."""
+    due_us = moment.real_time_us + delay_us
+    if row.ttl_us and moment.supports(features.TTL_ENDS_DELAY):
+        return min(due_us, put_at_us + row.ttl_us)
+    return due_us
 
 
 def _batch_size(rows: Sequence[Row]) -> int | None:

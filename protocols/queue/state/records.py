@@ -31,6 +31,9 @@ CONSUMERS_MAX = 10_000
 STEP = 1_000
 """Most messages that one operation other than `Put` may touch."""
 
+BULK_MIN = 8
+"""Fewer records are stored faster one by one."""
+
 LEASE_BYTES = 256 * 1024
 """A `Lease` stops once it has leased this many bytes."""
 

@@ -21,7 +21,16 @@ from .causes import Cause
 from .outcomes import Failures
 from .packed.pages import PagedMap
 from .queue import Queue
-from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRecord, SealedRow, size
+from .records import (
+    BULK_MIN,
+    FIRST_PRIORITY,
+    Batch,
+    DedupEntry,
+    Record,
+    SealedRecord,
+    SealedRow,
+    size,
+)
 from .sealed import SealedBatch
 from .store import MessageStore, Shared
 
@@ -30,9 +39,6 @@ CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 
 ENCODED_BYTES = 40
 """Approximate encoded size of a record without body and headers."""
-
-BULK_MIN = 8
-"""Fewer records are restored faster one by one."""
 
 WAITING, DELAYED, LEASED, DEAD, NOTES = 0, 1, 2, 3, 4
 

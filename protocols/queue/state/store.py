@@ -289,7 +289,8 @@ class MessageStore:
             self._join_group(record)
 
     def put_all_delayed(self, records: Sequence[Record], total: int) -> None:
-        """As `put_delayed` for sealed records of `total` bytes, without groups."""
+        """As `put_delayed` for records of `total` bytes, without groups. Either all of them are
+        sealed, or none is."""
         self.delayed.extend([record.id for record in records], records)
         self.retrying += sum([record.deliveries > 0 for record in records])
         self.bytes += total

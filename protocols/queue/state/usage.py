@@ -87,6 +87,12 @@ class Usage:
             self.add_rows((row,), size(row))
             self.unsealed[record.id] = None
 
+    def add_resident_records(self, ids: Iterable[int], rows: Sequence[Row], total: int) -> None:
+        """As `add_record` for the record of each row. They have `total` bytes, and no groups."""
+        self.add_fixed(len(rows) * RECORD_BYTES)
+        self.add_rows(rows, total)
+        self.unsealed.update(dict.fromkeys(ids))
+
     def add_sealed_records(self, rows: Sequence[SealedRow]) -> int:
         """As `add_record` for the record of each row. Return the size of the bodies and headers."""
         groups = sum([len(row.group) for row in rows])

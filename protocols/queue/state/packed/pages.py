@@ -178,7 +178,11 @@ class PagedMap(Mapping[int, V]):
                 self._pack_recent()
 
     def extend(self, keys: Sequence[int], values: Sequence[V]) -> None:
-        """As `add` for each entry, but a page at a time. All values must be packable."""
+        """As `add` for each entry, but a page at a time. All values must be packable, or none."""
+        if values and not self._packing.saving(values[0]):
+            self._recent.update(zip(keys, values, strict=True))
+            self.count += len(keys)
+            return
         length = self._packing.page_entries
         places: list[tuple[int, int]] = []
         start = 0
