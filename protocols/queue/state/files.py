@@ -20,7 +20,7 @@ import msgspec
 
 from ...replica.body_files import BodyFile, Ledger
 from ..messages import Row
-from .records import ROW_BYTES, SealedRow
+from .records import ROW_BYTES, SealedRow, size
 from .sealed import SealedBatch
 
 BLOCK_ROWS = 256
@@ -191,6 +191,16 @@ class FileBuilder:
         self._work_left -= len(rows) + OBJECT_WORK
         if len(self._rows) >= BLOCK_ROWS or self._used >= self._block_bytes:
             self._end_block()
+
+    def seal(self, row: Row) -> SealedRow:
+        """Append the row of a record, and return what the record keeps in its place."""
+        total = size(row)
+        sealed = SealedRow(
+            b"", ttl_us=row.ttl_us, priority=row.priority, group=row.group, file=self.number,
+            block=len(self._blocks), position=len(self._rows), size=total,
+        )  # fmt: skip
+        self.add((row,), total)
+        return sealed
 
     def finish(self, files: Files) -> None:
         if self._rows:

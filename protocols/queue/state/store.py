@@ -456,18 +456,21 @@ class MessageStore:
         builder.begin_queue(self.name)
         moved: list[Record] = []
         sealed_rows: list[SealedRow] = []
+        container: dict[int, Record] | PagedMap[Record] = self.leased
         for message in ids:
             if builder.full:
                 break
-            container = self.container_of(message)
-            if container is None or type((record := container[message]).row) is SealedRow:
+            record = container.get(message)  # Neighbours are usually in the same state.
+            if record is None:
+                other = self.container_of(message)
+                if other is None:
+                    continue
+                container = other
+                record = container[message]
+            row = record.row
+            if type(row) is SealedRow:
                 continue
-            row, total = record.row, size(record.row)
-            sealed = SealedRow(
-                b"", ttl_us=row.ttl_us, priority=row.priority, group=row.group, file=builder.number,
-                block=builder.block, position=builder.position, size=total,
-            )  # fmt: skip
-            builder.add((row,), total)
+            sealed = builder.seal(row)
             container[message] = replace(record, row=sealed)
             moved.append(record)
             sealed_rows.append(sealed)

@@ -156,3 +156,20 @@ def test_names_that_are_added_together_keep_those_that_exist():
         assert all(packed.get(name) == value for name, value in model.items())
         assert max(len(msgspec.msgpack.decode(one)) for one in packed._chunks) <= 2 * names.CHUNK
         assert_charged(packed, usage)
+
+
+@pytest.mark.parametrize("length", [5, pages.PAGE_BYTES // 3])
+@pytest.mark.parametrize("passed_over", [(), (3,), (50, 99)])
+def test_objects_that_were_added_together_are_packed_once_replaced(length, passed_over):
+    usage = Usage(Totals())
+    packed = pages.PagedMap(PACKING, usage)
+    model = dict.fromkeys(range(100), "!")
+    packed.extend(list(model), list(model.values()))
+    for key in model:
+        if key not in passed_over:
+            packed[key] = model[key] = f"{key}".ljust(length)
+    for _ in range(2):  # Large values take more pages than one call makes.
+        packed.pack(100)
+        assert list(packed.capture()) == list(model.items())
+        assert_charged(packed, usage)
+    assert usage.fixed == usage.totals.packed - 500 * (100 - len(passed_over))

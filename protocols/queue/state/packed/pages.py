@@ -191,6 +191,7 @@ class PagedMap(Mapping[int, V]):
             may_be_page = not self._recent and stop <= len(keys)
             if may_be_page and self._add_page(keys[start:stop], values[start:stop]):
                 places += zip(keys[start:stop], repeat(self._last_number))
+                self.count += length
                 start = stop
             else:
                 self.add(keys[start], values[start])
@@ -198,13 +199,16 @@ class PagedMap(Mapping[int, V]):
         self._index.add_all(places)
 
     def _add_page(self, keys: Sequence[int], values: Sequence[V]) -> bool:
-        """Append a page, without indexing it. False if the entries are too large for one."""
+        """Append a page, without indexing or counting it. False if a value is not packable, or if
+        the entries are too large for one page."""
+        savings = list(map(self._packing.saving, values))
+        if not all(savings):
+            return False
         plain = _encode((keys, values))
         if len(plain) > PAGE_BYTES:
             return False
         self._last_number += 1
-        self._append(Page.compress(plain, len(keys)), sum(map(self._packing.saving, values)))
-        self.count += len(keys)
+        self._append(Page.compress(plain, len(keys)), sum(savings))
         return True
 
     def __setitem__(self, key: int, value: V) -> None:
@@ -263,13 +267,34 @@ class PagedMap(Mapping[int, V]):
     def pack(self, replaced: int = 0) -> None:
         """Pack what can be packed, even into a short page. The work is in proportion to the number
         of values that were just `replaced`. If those are scattered, later calls finish it."""
-        for _ in range(2 + 2 * replaced // self._packing.page_entries):
+        pages_max = 2 + 2 * replaced // self._packing.page_entries
+        for _ in range(pages_max - self._pack_full_pages(pages_max)):
             if self._packable:
                 self._pack_recent()
             elif not self._stale:
                 return
             elif (place := self._place(self._stale.popitem()[0])) >= 0:
                 self._rewrite(place)
+
+    def _pack_full_pages(self, pages_max: int) -> int:
+        """As `_pack_recent`, but faster, for as long as the first recent entries are all packable
+        and fill a page. Return the number of new pages."""
+        length = self._packing.page_entries
+        places: list[tuple[int, int]] = []
+        while self._packable >= length and len(places) < pages_max * length:
+            keys = list(islice(self._recent, length))
+            values = list(islice(self._recent.values(), length))
+            if not self._add_page(keys, values):
+                break
+            for key in keys:
+                del self._recent[key]
+            self._packable -= length
+            places += zip(keys, repeat(self._last_number))
+        if places:
+            self._index.add_all(places)
+            if not self._recent:
+                self._recent.clear()
+        return len(places) // length
 
     def _pack_recent(self) -> None:
         """Move the first recent entries into a new page."""
