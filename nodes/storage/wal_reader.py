@@ -120,7 +120,11 @@ def read_batches(
 
 
 class _Reader:
-    """Reads one segment."""
+    """Reads one segment.
+
+    It strips the marks a piece at a time. A copy of the whole stream would take three times as
+    long, because all of its memory would be new to the process.
+    """
 
     def __init__(self, number: int, data: bytes, chained: int | None) -> None:
         self.number = number
@@ -131,10 +135,12 @@ class _Reader:
         if chained is not None and header.chained != chained:
             raise CorruptLog(number, 0, "batches between it and the segment before are missing")
         self.segment = Segment(header, crc)
-        self.stream = _unmarked(data)
         self.torn = (0, 0)
         self.released = 1
         self.sealed = False
+        self._piece = b""
+        self._base = 0
+        """Where in the stream `_piece` begins."""
 
     def run(self, take: Callable[[Batch], object], last: bool) -> None:
         """Read all batches; decide whether what follows them is nothing, torn or corrupt."""
@@ -150,13 +156,32 @@ class _Reader:
             raise CorruptLog(self.number, start, reason or "there are bytes beyond its end")
         self.torn = (start, len(self.data.rstrip(b"\0")) - start)
 
+    def _buffer(self, length: int) -> int:
+        """Make `_piece` hold `length` bytes from the segment's offset, or all that are left. Return
+        where they begin in it."""
+        offset = self.segment.offset
+        if offset + length > self._base + len(self._piece):
+            sector = offset // ROOM
+            start = sector * SECTOR
+            stop = max(start + PIECE, -(-(offset + length) // ROOM) * SECTOR)
+            self._piece = _unmarked(memoryview(self.data)[start:stop])
+            self._base = sector * ROOM
+        return offset - self._base
+
     def _word(self) -> bytes:
-        return self.stream[self.segment.offset : self.segment.offset + WORD.size]
+        start = self._buffer(WORD.size)
+        return self._piece[start : start + WORD.size]
+
+    def _next_head(self) -> tuple[int, int] | None:
+        """The `_head` at the segment's offset."""
+        start = self._buffer(HEAD)
+        return _head(self._piece, start, self.segment.seed, self._base)
 
     def _batch(self, take: Callable[[Batch], object]) -> str:
         """Read the batch at the segment's offset and step over it, or say what is wrong."""
-        segment, stream, at = self.segment, self.stream, self.segment.offset
-        head = _head(stream, at, segment.seed)
+        segment = self.segment
+        at = segment.offset
+        head = self._next_head()
         if head is None:
             return "a batch's first word is damaged"
         length, kind = head
@@ -164,9 +189,10 @@ class _Reader:
             self.sealed = True
             return "" if self._marked(at, at + WORD.size) else "a sector's mark is wrong"
         stop = at + extent(length)
-        if stop > len(stream):
+        start = self._buffer(stop - at)
+        if stop > self._base + len(self._piece):
             return "a batch reaches beyond its end"
-        payload, count, crc = _body(stream, at, length, segment.crc)
+        payload, count, crc = _body(self._piece, start, length, segment.crc)
         if crc is None:
             return "a batch's checksum is wrong"
         if not self._marked(at, stop):
@@ -195,7 +221,7 @@ class _Reader:
         """True if the damage at the segment's offset is what a crash leaves of one last write."""
         at, relaxed = self.segment.offset, self.segment.relaxed
         start = position(at)
-        head = _head(self.stream, at, self.segment.seed)
+        head = self._next_head()
         if head is not None:
             stop = position(at + extent(head[0]) - 1) + 1
             if stop > len(self.data) or not (relaxed or _zero(self.data, stop)):
@@ -208,13 +234,14 @@ class _Reader:
 
     def _later_batch(self, at: int) -> bool:
         """True if a batch begins beyond `at`: then the one at `at` was synced."""
+        stream = _unmarked(self.data)
         for kind in KINDS:
-            found = self.stream.find(kind, at)
+            found = stream.find(kind, at)
             while found >= 0:
                 word = found - 4  # the start of a batch with its kind byte here
-                if word % 8 == 0 and _head(self.stream, word, self.segment.seed) is not None:
+                if word % 8 == 0 and _head(stream, word, self.segment.seed) is not None:
                     return True
-                found = self.stream.find(kind, found + 1)
+                found = stream.find(kind, found + 1)
         return False
 
 
@@ -252,7 +279,7 @@ def _records(number: int, offset: int, payload: bytes, count: int) -> list[LogRe
     return records
 
 
-def _unmarked(data: bytes) -> bytes:
+def _unmarked(data: bytes | memoryview) -> bytes:
     """Strip the marks from whole sectors."""
     bulk = len(data) - len(data) % _SECTORS.size
     rest = [data[at + len(MARK) : at + SECTOR] for at in range(bulk, len(data), SECTOR)]

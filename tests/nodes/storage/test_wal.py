@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.nodes.storage import wal
+from coterie.nodes.storage import wal, wal_reader
 from coterie.nodes.storage.wal_reader import recover
 from coterie.protocols.records import Entry, EntryRecord, Record, StateRecord
 
@@ -469,3 +469,20 @@ def test_a_full_segment_has_room_for_its_seal() -> None:
         if log.segment.fits(length):
             log.segment.append(wal.RECORDS, 1, bytes(length))
             assert log.segment.seal() is not None
+
+
+@pytest.mark.parametrize("sectors", [1, 2, 3])
+def test_batches_may_cross_the_pieces_in_which_a_segment_is_read(
+    sectors: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wal_reader, "PIECE", sectors * wal.SECTOR)
+    log = Written(64 * 1024)
+    for length in range(0, 2_000, 7):
+        log.add([entry(1, bytes(length))])
+    assert records(read(log.files)) == log.batches
+    file, start, stop = log.places[-1]
+    missing = (start + stop) // 2 // wal.SECTOR * wal.SECTOR
+    log.files[file - 1][missing : missing + wal.SECTOR] = bytes(wal.SECTOR)
+    torn = read(log.files)
+    assert records(torn) == log.batches[:-1]
+    assert torn.torn[0] == start
