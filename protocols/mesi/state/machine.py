@@ -290,7 +290,7 @@ class CacheMachine(StateMachine):
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
             if rows:
-                self._store_new(cache, dict(rows))
+                self._store_new(cache, {key: bytes(packed) for key, packed in rows})
         for keep in decoded.unsaved:
             self._add_unsaved(RowToSave(*keep))
 
@@ -556,19 +556,21 @@ class CacheMachine(StateMachine):
         self.names.add(cache)
         return table
 
-    def _store_new(self, cache: str, rows: dict[str, Row]) -> None:
-        """As `_store` for each row, but faster. The cache must have none of the keys."""
+    def _store_new(self, cache: str, packed: dict[str, bytes]) -> None:
+        """As `_store` for each packed row, but faster. The cache must have none of the keys."""
+        rows = list(map(unpack, packed.values()))
         table = self.tables.get(cache) or self._add_table(cache)
-        assert table.rows.keys().isdisjoint(rows), "a key is stored twice"
-        table.rows.update(zip(rows, map(pack, rows.values()), strict=True))
-        for key in sorted(rows):  # Neighbours find their chunk in the processor's cache.
+        assert table.rows.keys().isdisjoint(packed), "a key is stored twice"
+        table.rows.update(packed)
+        for key in sorted(packed):  # Neighbours find their chunk in the processor's cache.
             table.order.add(key)
-        timed = [(row.deadline_us, key) for key, row in rows.items() if row.deadline_us]
+        keyed = zip(packed, rows, strict=True)
+        timed = [(row.deadline_us, key) for key, row in keyed if row.deadline_us]
         first_us = table.deadlines.first_us
         table.deadlines.add_all(timed)
         if table.deadlines.first_us != first_us:
             self._move_first_deadline(cache, table.deadlines, first_us)
-        size = len("".join(rows).encode()) + sum([len(row.value) for row in rows.values()])
+        size = len("".join(packed).encode()) + sum([len(row.value) for row in rows])
         memory = size + table.row_bytes * len(rows) + DEADLINE_BYTES * len(timed)
         table.bytes += size
         table.memory += memory
@@ -672,7 +674,8 @@ class CacheMachine(StateMachine):
 
 
 class _Chunk(msgspec.Struct, array_like=True):
-    tables: list[tuple[str, list[tuple[str, Row]]]]
+    tables: list[tuple[str, list[tuple[str, msgspec.Raw]]]]
+    """Each `Row` stays encoded, which is how a table keeps it."""
     unsaved: list[tuple[str, str, int, bytes | None, int, int]]
     settings: dict[str, Settings] = {}
     reserved: int = 0
