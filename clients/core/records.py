@@ -80,7 +80,8 @@ class Call(msgspec.Struct, eq=False):
     - `fails_in_outage`: although it `waits`, it fails once the leader is silent for the timeout.
     - `keeps_locks`: if it fails in a deadlock, its owner is not aborted.
     - `expires_at`: when a partition stops applying it, even a copy that is already on its way.
-    - `linger_s`: how long a partition may hold this query. `sent_at` is later by that much.
+    - `linger_s`: how long the leader may hold this query. For a partition, `sent_at` is later by
+      that much.
     - `idempotency_key`: another client may get its result too, so it is never undone.
     - `is_express`: a lease depends on it and its response is small, so a copy may bypass bulk.
     """

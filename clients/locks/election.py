@@ -172,7 +172,7 @@ class AsyncElection(Named):
             error.add_note(f"{type(failure).__name__}: {failure}")
 
     async def _inspect(self, query: InspectElection, waits: bool) -> ElectionState:
-        call = Call("coordination", query, None, waits)
+        call = Call("coordination", query, None, waits, linger_s=query.linger_us / 1e6)
         return expect(await self._channel.request(call), ElectionState)
 
     def _undo_campaign(self, grant: Grant) -> None:

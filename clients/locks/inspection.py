@@ -140,10 +140,11 @@ class LockInspector:
                 return taken
 
     async def events(self, prefix: str, after: int) -> LockEvents:
-        return await self._request(Watch(prefix, after, LINGER_US), LockEvents, waits=True)
+        call = Call("lock", Watch(prefix, after, LINGER_US), waits=True, linger_s=LINGER_US / 1e6)
+        return expect(await self._channel.request(call), LockEvents)
 
-    async def _request(self, request: Message, kind: type[T], waits: bool = False) -> T:
-        return expect(await self._channel.request(Call("lock", request, waits=waits)), kind)
+    async def _request(self, request: Message, kind: type[T]) -> T:
+        return expect(await self._channel.request(Call("lock", request)), kind)
 
 
 class Watcher(AsyncIterator[LockEvent]):

@@ -347,7 +347,7 @@ class ControlChannel:
         self._tick_at = now + KEEPALIVE_S
         in_flight, limit = self._calls.in_flight(), now - SUSPECT_S
         stalled = self._last_contact_at <= limit and any(
-            call.sent_at <= limit for call in in_flight
+            self._response_due_at(call) <= limit for call in in_flight
         )
         if (
             self._nodes.leader is None
@@ -364,6 +364,12 @@ class ControlChannel:
             self._tick_at += self._sessions.send_keepalive(now, quiet=quiet_until is not None)
             self._changed = bool(in_flight)
             self._retries.resend_stalled(in_flight, now)
+
+    def _response_due_at(self, call: Call) -> float:
+        """From when the leader owes a response. It may hold a long poll while it is connected."""
+        if self._nodes.leader in self._nodes.disconnected:
+            return call.sent_at
+        return call.sent_at + call.linger_s
 
     def _quiet_until(self, now: float) -> float | None:
         """When the next keepalive is due, or None unless the session is quiet."""
