@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...protocols.coordination.messages import (
     Campaign,
@@ -25,6 +25,7 @@ from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .grant import Grant, end, lost_error
 from .holder import Holder, Releaser
+from .long_polls import long_poll
 
 
 class Leader(NamedTuple):
@@ -128,11 +129,11 @@ class AsyncElection(Named):
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None."""
-        return _leader(await self._inspect(InspectElection(self.name), False))
+        return _leader(await self._inspect(InspectElection(self.name)))
 
     def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader, then each change. None means that there is no leader."""
-        return Observer(self._inspect, self.name)
+        return Observer(self._channel, self.name)
 
     async def __aenter__(self) -> Grant:
         holder = Holder(self._channel, True)
@@ -171,8 +172,8 @@ class AsyncElection(Named):
                 raise
             error.add_note(f"{type(failure).__name__}: {failure}")
 
-    async def _inspect(self, query: InspectElection, waits: bool) -> ElectionState:
-        call = Call("coordination", query, None, waits, linger_s=query.linger_us / 1e6)
+    async def _inspect(self, query: InspectElection) -> ElectionState:
+        call = Call("coordination", query)
         return expect(await self._channel.request(call), ElectionState)
 
     def _undo_campaign(self, grant: Grant) -> None:
@@ -190,18 +191,23 @@ class AsyncElection(Named):
 class Observer(AsyncIterator["Leader | None"]):
     """Long-polls for leader changes."""
 
-    def __init__(self, inspect: Callable[[InspectElection, bool], Any], name: str) -> None:
-        self._inspect = inspect
+    def __init__(self, channel: Channel, name: str) -> None:
+        self._channel = channel
         self._name = name
         self._after = -1
 
     async def __anext__(self) -> Leader | None:
         while True:
             query = InspectElection(self._name, self._after, LINGER_US)
-            state = await self._inspect(query, True)
-            if state.token != self._after:
+            state = await long_poll(
+                self._channel, "coordination", query, ElectionState, self._is_new
+            )
+            if self._is_new(state):
                 self._after = state.token
                 return _leader(state)
+
+    def _is_new(self, state: ElectionState) -> bool:
+        return state.token != self._after
 
 
 def _leader(state: ElectionState) -> Leader | None:

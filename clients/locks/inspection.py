@@ -23,6 +23,7 @@ from ..core.core import Call
 from ..core.policy import LINGER_US
 from ..errors import expect
 from ..runtime.channel import Channel
+from .long_polls import long_poll
 
 T = TypeVar("T")
 FORCED_MAX = 1_000
@@ -140,8 +141,8 @@ class LockInspector:
                 return taken
 
     async def events(self, prefix: str, after: int) -> LockEvents:
-        call = Call("lock", Watch(prefix, after, LINGER_US), waits=True, linger_s=LINGER_US / 1e6)
-        return expect(await self._channel.request(call), LockEvents)
+        query = Watch(prefix, after, LINGER_US)
+        return await long_poll(self._channel, "lock", query, LockEvents, _has_news)
 
     async def _request(self, request: Message, kind: type[T]) -> T:
         return expect(await self._channel.request(Call("lock", request)), kind)
@@ -169,6 +170,10 @@ class Watcher(AsyncIterator[LockEvent]):
                 self._revision = batch.revision if batch.complete else None
             self._ready += events  # no call since `_revision` was set, so no interrupt either
         return self._ready.popleft()
+
+
+def _has_news(batch: LockEvents) -> bool:
+    return bool(batch.events) or not batch.complete
 
 
 def _listed(lock: LockInfo, holder: Claimant) -> LockEvent:

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from coterie.bus import timers
 from coterie.clients.core.policy import KEEPALIVE_S, LINGER_US, SUSPECT_S
 from coterie.clients.locks.election import AsyncElection
 from coterie.clients.locks.inspection import LockInspector, Watcher
@@ -101,3 +102,19 @@ def test_a_poll_is_not_awaited_on_a_closed_connection(kind):
         assert idle.client.core.nodes.leader == ENDPOINTS[1]
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("kind", STREAMS)
+def test_polls_that_the_leader_does_not_hold_are_spaced_out(kind, monkeypatch):
+    async def run():
+        async def sleep(seconds):
+            until = idle.client.now + seconds
+            while idle.client.now < until:
+                await asyncio.sleep(0)
+
+        monkeypatch.setattr(timers, "sleep", sleep)
+        idle = Idle(kind, hold_s=0)
+        await idle.requests_within(3)
+        return await idle.requests_within(10)
+
+    assert 20 <= len(asyncio.run(run())) <= 10 / KEEPALIVE_S
