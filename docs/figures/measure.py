@@ -32,11 +32,15 @@ RESULTS = Path(__file__).with_name("results.json")
 CODE = ("__init__.py", "__main__.py", "bench", "bus", "clients", "nodes", "protocols")
 
 
+ROUNDS = 5
+
+
 class Set(NamedTuple):
     """Arguments of `coterie bench`, or tests that record their figures as properties."""
 
     commands: tuple[str, ...]
     has_own_origin: bool = False
+    rounds: int = ROUNDS
 
 
 def of(*commands: str) -> Set:
@@ -59,7 +63,7 @@ def compare(names: Iterable[str]) -> Set:
     return of(only("compare --seconds 1 --pairs 1", names))
 
 
-ROUNDS = 5
+FAILOVER = "failover --kills 1 --idle-near-caches 400 --workload"
 WORKER_ROWS = ("dramatiq", "taskiq")
 QUEUE_ROWS = [name for name in TITLES if {"rabbitmq", "nats"} & {*WORKLOADS[name].rivals}]
 
@@ -76,9 +80,7 @@ SETS = {
         )
     ),
     "http": of(only("http --seconds 1.5", (n for n in http.WORKLOADS if n != "python_100"))),
-    "failover": alone(
-        of(*(f"failover --kills 1 --workload {n}" for n in ("lock", "queue", "cache")))
-    ),
+    "failover": alone(of(*(f"{FAILOVER} {name}" for name in ("lock", "queue", "cache")))),
     "fleet": of("fleet --clients 200 --processes 4 --seconds 5"),
     "crowd": of("crowd --seconds 6"),
     "cost_paced": of(
@@ -95,7 +97,7 @@ SETS = {
     "site": Set(
         ("tests/clients/contrib/celery/test_celery_site.py -k steady",), has_own_origin=True
     ),
-    "aged": Set(("tests/nodes/sockets/test_aged_cluster.py",), has_own_origin=True),
+    "aged": Set(("tests/nodes/sockets/test_aged_cluster.py",), has_own_origin=True, rounds=1),
 }
 
 
@@ -217,7 +219,7 @@ def main(names: tuple[str, ...], list_sets: bool, path: Path) -> None:
         results["sets"].pop(name, None)
     failed = []
     for number, name in itertools.product(range(1, ROUNDS + 1), names or SETS):
-        if name in failed or rounds_of(results, name) >= number:
+        if name in failed or rounds_of(results, name) >= min(number, SETS[name].rounds):
             continue
         click.echo(f"[{number}/{ROUNDS}] {name}: ", nl=False)
         began = time.monotonic()

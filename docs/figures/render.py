@@ -11,7 +11,7 @@ import benchmarks
 import click
 import sizing
 from chart import chart
-from measure import RESULTS, ROOT, ROUNDS, SETS, rounds_of
+from measure import RESULTS, ROOT, SETS, rounds_of
 from results import Results
 
 PAGES = ("README.md", "docs/benchmarks.md", "docs/sizing.md")
@@ -23,7 +23,7 @@ MARKED = re.compile(r"(<!-- figures: (\w+) -->\s*).*?(\s*<!-- end -->)", re.DOTA
 def rendered(path: Path) -> dict[str, str]:
     """The new text of each file, by its path in the repository."""
     stored = json.loads(path.read_text()) if path.exists() else {"sets": {}}
-    if missing := [name for name in SETS if rounds_of(stored, name) < ROUNDS]:
+    if missing := [name for name in SETS if rounds_of(stored, name) < SETS[name].rounds]:
         raise click.ClickException(f"{path} lacks {' '.join(missing)}; run measure.py")
     results = Results(**stored)
 

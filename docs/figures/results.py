@@ -74,9 +74,11 @@ def number(value: float, digits: int = 2) -> str:
 
 
 def spread(values: Iterable[float], unit: str = "") -> str:
-    """The median and the range."""
+    """The median and the range, or the only value."""
     ordered = sorted(values)
     middle = f"{number(median(ordered))} {unit}".strip()
+    if len(ordered) == 1:
+        return middle
     return f"{middle} ({number(ordered[0])}\N{EN DASH}{number(ordered[-1])})"
 
 
