@@ -288,13 +288,16 @@ class AsyncCache(Named):
         cas = mesi.Cas(self.name, key, self._encoder.dumps(value), 0, ttl_us(ttl), any_version=True)
         return (await self._write(cas, mesi.Written)).done
 
-    async def cas(self, key: str, value: Any, version: int) -> int | None:
-        """Store a value, without a ttl, only if the key has `version` (0 means absent).
+    async def cas(
+        self, key: str, value: Any, version: int, ttl: Duration | None = None
+    ) -> int | None:
+        """Store a value only if the key has `version` (0 means absent).
 
-        Returns the new version, or None on a mismatch.
+        Returns the new version, or None on a mismatch. The value expires after `ttl` seconds.
+        Without `ttl`, the write removes an expiry that the key had, as `set` does.
         """
         version = check_integer("version", version, "pass get_with_meta(key).version")
-        cas = mesi.Cas(self.name, key, self._encoder.dumps(value), version)
+        cas = mesi.Cas(self.name, key, self._encoder.dumps(value), version, ttl_us(ttl))
         written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
 

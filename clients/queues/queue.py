@@ -54,7 +54,7 @@ from ..core.queues.records import (
     is_missing,
     settings_dict,
 )
-from ..errors import Full, TooLarge, expect, result_of, unexpected
+from ..errors import Full, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
@@ -235,13 +235,25 @@ class AsyncQueue(Named):
         """
         return await self._receive(n, wait_of(True, timeout))
 
-    async def join(self) -> None:
-        """Wait until the queue has no ready, delayed or leased messages, across all clients."""
+    async def join(self, timeout: Duration | None = None) -> None:
+        """Wait until the queue has no ready, delayed or leased messages, across all clients.
+
+        Raises `Timeout` after `timeout` seconds, or `Unavailable` if the cluster does not respond.
+        """
+        limit = wait_of(True, timeout)
         message = self._inbox.handled_message()
         if message is not None and not message._lease.receipt.settled:
             raise RuntimeError("a handler would wait for its own message; join outside the handler")
-        request = JoinRequest(key=self.name, defaults=self._defaults, waits=True)
-        result_of(await self._channel.request(request, True))
+        deadline = None if limit is None else self._now() + limit
+        request = JoinRequest(key=self.name, defaults=self._defaults, waits=True, deadline=deadline)
+        try:
+            result_of(await self._channel.request(request, True))
+        except Timeout:
+            # The time may have been too short for the leader's response.
+            status = await self._get_stats()
+            if status is not None and (left := status.ready + status.delayed + status.leased):
+                text = f"the queue {self.name!r} still has {left} messages after {limit:g} s"
+                raise Timeout(text) from None
 
     async def task_done(self) -> None:
         """Acknowledge the oldest unsettled message that this thread or task got from this object.

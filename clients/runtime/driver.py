@@ -47,6 +47,9 @@ BATCH_MIN, BATCH_MAX = 64, 512
 Without that, client and cluster would alternate instead of working in parallel (the early flush
 adds 20 % throughput at 256 tasks)."""
 
+BURST_S = 0.005
+"""How often the calls of `submit_later` are sent while they keep coming."""
+
 
 class Driver:
     """Owns a core, its sockets and its timer. It is also the `Channel` of the async API."""
@@ -110,6 +113,8 @@ class Driver:
         self._batch_limit = BATCH_MIN
         self._in_flight = 0
         """Approximate number of awaited calls; some cancelled ones stay counted."""
+        self._burst: timers.Timer | None = None
+        """While it runs, `submit_later` leaves the flush to it."""
         self._timer = DeadlineTimer(self._on_timer, self.now)
         self._turn_ended = asyncio.Event()
         """Set at the end of each turn, for `until`."""
@@ -190,7 +195,7 @@ class Driver:
         self._thread_id = os_thread_id()
         return loop
 
-    def submit(self, call: Call) -> None:
+    def submit(self, call: Call, may_wait: bool = False) -> None:
         """Start a call; its `future` completes later. Raises `CoterieError`."""
         core = self.core
         if core is None or self.loop is None:
@@ -206,11 +211,25 @@ class Driver:
         limit = BATCH_MAX if call.batched else self._batch_limit
         if self._batched >= limit and self._batched >= call.batch_min:
             self._send()
-        elif not self._flush_scheduled:
+        elif not (self._flush_scheduled or may_wait):
             self._flush_scheduled = True
             self.loop.call_soon(self._flush)
 
-    submit_later = submit
+    def submit_later(self, call: Call) -> None:
+        """See `Channel.submit_later`. The core has the call at once, and only the flush waits."""
+        self.submit(call, may_wait=self._burst is not None)
+        if self._burst is None:
+            self._begin_burst()
+
+    def _begin_burst(self) -> None:
+        assert self.loop is not None
+        self._burst = timers.call_later(self.loop, BURST_S, self._end_burst)
+
+    def _end_burst(self) -> None:
+        self._burst = None
+        if self._batched:
+            self._begin_burst()
+            self._send()
 
     def on_split(self) -> None:
         """Note that a request in flight has become two, which complete separately."""
@@ -429,6 +448,9 @@ class Driver:
 
     def _leave_loop(self) -> None:
         self._timer.cancel()
+        if self._burst is not None:
+            self._burst.cancel()
+            self._burst = None
         self._flush_scheduled = False
         connections = self._connections
         self._connections = None

@@ -22,15 +22,12 @@ from . import forks, uwsgi
 from .client_loop import ClientLoop
 from .closing import CLOSE_S, EXIT_S
 from .direct import DirectPath, Selector
-from .driver import Driver
+from .driver import BURST_S, Driver
 from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_eventlet, run_callbacks
 
 T = TypeVar("T")
 ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
 """What a release itself raises."""
-
-BURST_S = 0.005
-"""How often the loop collects the calls of `submit_later` while they keep coming."""
 
 
 def is_interrupt(error: BaseException) -> bool:

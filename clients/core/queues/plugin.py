@@ -30,7 +30,7 @@ from ....protocols.queue.messages import (
     Take,
     UpdateCredit,
 )
-from ...errors import CLOSED, Busy, CoterieError
+from ...errors import CLOSED, Busy, CoterieError, Timeout
 from ..core import Core
 from ..direct import Attempt
 from ..plugin import ClientPlugin, Environment
@@ -212,6 +212,8 @@ class QueueClientPlugin(ClientPlugin):
     def _join(self, request: QueueRequest) -> None:
         queue = request.queue
         queue.joins.append(request)
+        if request.deadline is not None:
+            self._registry.deadlines.set(request, request.deadline)
         self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
 
     def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
@@ -252,9 +254,13 @@ class QueueClientPlugin(ClientPlugin):
             self._puts.cancel(request)
         elif type(request) is Receiver:
             self._receivers.cancel(request)
-        elif type(request) is JoinRequest and request in request.queue.joins:
+        elif type(request) is JoinRequest:
+            self._end_join(request, None)
+
+    def _end_join(self, request: JoinRequest, result: object) -> None:
+        if request in request.queue.joins:
             request.queue.joins.remove(request)
-            self._registry.finish(request, None)
+            self._registry.finish(request, result)
             if not request.queue.joins:
                 self._waits.drop(request.queue, DRAINED)
 
@@ -330,6 +336,8 @@ class QueueClientPlugin(ClientPlugin):
                 self._puts.expire(request)
             elif type(request) is Receiver:
                 self._timeouts.on_deadline(request, now)
+            elif type(request) is JoinRequest:
+                self._end_join(request, Timeout("the queue was not drained in time"))
         self._leases.on_deadline(now)
 
     # Shutdown

@@ -6,7 +6,9 @@ import threading
 import pytest
 
 import coterie
+from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.clients.queues import acks
+from coterie.protocols.queue.messages import ACK, Settle
 
 from support.clusters import new_cluster
 from support.processes import ended, until, user_program
@@ -272,3 +274,28 @@ def test_a_consumer_learns_that_another_client_lowered_max_deliveries(client, wa
     assert queue.get()._lease.can_spare_a_delivery
     watcher.queue(name).configure(max_deliveries=1)
     assert not queue.get()._lease.can_spare_a_delivery
+
+
+def test_an_async_clients_acks_of_many_turns_share_requests(single, name, monkeypatch):
+    batches = []
+    send = QueueRegistry.send
+
+    def record(registry, queue, operation, *arguments, **options):
+        if type(operation) is Settle:
+            batches.append(sum(row.verb == ACK for row in operation.rows))
+        send(registry, queue, operation, *arguments, **options)
+
+    monkeypatch.setattr(QueueRegistry, "send", record)
+
+    async def main():
+        async with single.async_client() as client, single.async_client() as other:
+            queue = client.queue(name)
+            await queue.put_many(numbered(200))
+            for message in await queue.get_many(200):
+                await message.ack(wait=False)
+                await asyncio.sleep(0)
+            await other.queue(name).join(timeout=20)  # No call of `client` sends the last ones.
+
+    asyncio.run(main())
+    assert sum(batches) == 200
+    assert len(batches) < 50

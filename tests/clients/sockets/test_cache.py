@@ -580,3 +580,15 @@ def test_set_many_is_sent_in_few_flushes(client, name, monkeypatch) -> None:
     monkeypatch.setattr(driver, "_send", lambda: (flushed.append(driver._batched), send()))
     cache.set_many(dict.fromkeys(map(str, range(1_000)), b""))
     assert len([count for count in flushed if count]) <= 3 and sum(flushed) >= 1_000
+
+
+def test_cas_sets_an_expiry_or_removes_it(client):
+    cache = client.cache("cas-with-ttl")
+    version = cache.cas("key", b"1", 0, ttl="10m")
+    assert 590 < cache.ttl("key") <= 600
+    assert cache.cas("key", b"2", version + 1, ttl=5) is None
+    with pytest.raises(ValueError, match="ttl"):
+        cache.cas("key", b"2", version, ttl=0)
+    assert cache.ttl("key") > 590
+    assert cache.cas("key", b"2", version)
+    assert cache.ttl("key") is None

@@ -793,3 +793,21 @@ def test_a_refused_put_names_the_limit(client, name):
     for timeout in (0, 0.2):
         with pytest.raises(coterie.Full, match="max_length=2"):
             jobs.put(b"", timeout=timeout)
+
+
+def test_a_join_with_a_timeout_ends_alone(client):
+    queue = client.queue("join-with-timeout")
+    queue.join(timeout=0)
+    queue.put(b"job")
+    patient = threading.Thread(target=queue.join, args=(60,))
+    patient.start()
+    for timeout in (0, 0.05):
+        with pytest.raises(coterie.Timeout, match="still has 1 message"):
+            queue.join(timeout=timeout)
+    with pytest.raises(ValueError, match="timeout"):
+        queue.join(timeout=-1)
+    assert patient.is_alive()
+    queue.get().ack()
+    patient.join(30)
+    assert not patient.is_alive()
+    queue.join(timeout=0)
