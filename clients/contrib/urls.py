@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 _URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
+_EXPECTED = "expected a URL like coterie://HOST:PORT,HOST:PORT/NAMESPACE?keys=FILE"
+_SEVERAL_NODES = "To list several nodes, write coterie://HOST,HOST/NAMESPACE"
+_SLIPS = (
+    (r"coterie:/", _SEVERAL_NODES),
+    (r"[&=]", "To give options, put a ? before the first one"),
+    (r"^\s|\s$", "Remove the space or line break, unless other programs use this namespace"),
+    (r"^\d+/?$", "It is no database number as on Redis, so all programs must have the same one"),
+)
+
+logger = logging.getLogger("coterie")
 
 
 class Url(NamedTuple):
@@ -18,19 +30,22 @@ class Url(NamedTuple):
 
 
 def parse_url(url: str, known_options: Sequence[str]) -> Url:
-    """Parse one URL, or several joined by semicolons. Raises ValueError."""
+    """Parse one URL, or several joined by semicolons. Raises ValueError, or TypeError."""
+    if not isinstance(url, str):
+        raise TypeError(f"{_EXPECTED}, not {type(url).__name__}; is a setting or variable missing?")
     endpoints: list[str] = []
     options: dict[str, str] = {}
     prefix = ""
     for part in url.split(";"):
         if (match := _URL.fullmatch(part)) is None:
-            raise ValueError(
-                "expected a URL like coterie://HOST:PORT,HOST:PORT/NAMESPACE?keys=FILE"
-            )
+            raise ValueError(f"{_EXPECTED}{_why_no_url(part)}")
         hosts, namespace, query = match.groups("")
         for host in filter(None, hosts.split(",")):
+            if host == "coterie:" or host[0].isspace():
+                raise ValueError(f"the URL has the host {host!r}. {_SEVERAL_NODES}, without spaces")
             has_port = ":" in host.rpartition("]")[2]
             endpoints.append(f"tcp://{host}" if has_port else f"tcp://{host}:7001")
+        _warn_of_slips(namespace)
         if namespace := unquote(namespace).strip("/"):
             prefix = f"{namespace}."
         options.update(parse_qsl(query, keep_blank_values=True))
@@ -38,6 +53,27 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
         known = ", ".join(known_options)
         raise ValueError(f"unknown URL option {min(unknown)!r}; the options are {known}")
     return Url(endpoints, prefix, options)
+
+
+def _why_no_url(text: str) -> str:
+    """Name the cause, but repeat little of the text, which may hold a password."""
+    scheme, has_scheme, rest = text.partition("://")
+    if scheme != "coterie" and scheme.strip() == "coterie":
+        return ", but this one has a space before coterie://"
+    if not has_scheme:
+        return ", but this one does not begin with coterie://"
+    if scheme != "coterie":
+        return f", but this one begins with {scheme[-20:]}://; use coterie:// and coterie's nodes"
+    return ", but this one has a user or password; use ?keys=FILE" if "@" in rest else ""
+
+
+@functools.lru_cache(100)  # Each slip is logged once.
+def _warn_of_slips(path: str) -> None:
+    """Warn of a namespace that is probably a slip. It stays in use, because it may hold data."""
+    for pattern, advice in _SLIPS:
+        if re.search(pattern, path):
+            logger.warning("The URL's namespace is %r, and starts every name. %s", path, advice)
+            return
 
 
 class WorkerUrl(NamedTuple):
