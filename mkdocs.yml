@@ -22,10 +22,12 @@ nav:
       - dramatiq.md
       - taskiq.md
       - django.md
+      - django-tasks.md
       - channels.md
       - fastapi.md
       - flask.md
       - rate-limits.md
+      - urls.md
       - from-redis.md
   - Run it:
       - deployment.md

@@ -184,6 +184,7 @@ def no_client_outlives_its_module() -> Iterator[None]:
     for module, caches in {
         "celery.cluster": ["cluster_at"],
         "connection": ["_connection"],
+        "workers.site": ["site_at"],
     }.items():
         if adapter := sys.modules.get(f"coterie.clients.contrib.{module}"):
             for cache in caches:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import re
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 _URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
@@ -18,6 +19,8 @@ _SLIPS = (
     (r"^\s|\s$", "Remove the space or line break, unless other programs use this namespace"),
     (r"^\d+/?$", "It is no database number as on Redis, so all programs must have the same one"),
 )
+
+T = TypeVar("T")
 
 logger = logging.getLogger("coterie")
 
@@ -95,6 +98,27 @@ def parse_worker_url(url: str) -> WorkerUrl:
     if limit := whole_number(options, "max_deliveries", "deliveries", 1_000_000):
         queue["max_deliveries"] = limit
     return WorkerUrl(prefix, client, queue)
+
+
+class PerUrl(Generic[T]):
+    """Keeps one object for each URL. A URL without hosts follows `COTERIE_ENDPOINTS`."""
+
+    def __init__(self, make: Callable[[str], T]) -> None:
+        self._make = make
+        self._made: dict[tuple[str, str | None], T] = {}
+
+    def __call__(self, url: str) -> T:
+        key = url, os.environ.get("COTERIE_ENDPOINTS")
+        return self._made.get(key) or self._made.setdefault(key, self._make(url))
+
+    def forget(self, made: T) -> None:
+        """Make a new object for the next caller. Those that have this one can go on."""
+        for key, value in list(self._made.items()):
+            if value is made:
+                self._made.pop(key, None)
+
+    def cache_clear(self) -> None:
+        self._made.clear()
 
 
 def whole_number(options: dict[str, str], name: str, unit: str, most: int) -> int | None:

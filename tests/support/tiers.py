@@ -123,12 +123,16 @@ PARTS = {
     # What is built on the client.
     "celery": Part(covers="clients/contrib/celery/ .ci/celery"),
     "kombu": Part("clients/contrib/celery/", "clients/contrib/celery/ */selecting/"),
-    "dramatiq": Part(covers="clients/contrib/dramatiq/ .ci/dramatiq"),
-    "taskiq": Part(covers="clients/contrib/taskiq/ .ci/taskiq"),
+    "dramatiq": Part(covers="clients/contrib/dramatiq/ clients/contrib/workers/ .ci/dramatiq"),
+    "taskiq": Part(covers="clients/contrib/taskiq/ clients/contrib/workers/ .ci/taskiq"),
+    "django": Part(
+        "clients/contrib/workers/test_django clients/contrib/workers/*::*django",
+        "clients/contrib/django_tasks/ clients/contrib/workers/ docs/django-tasks.md .ci/django",
+    ),
     "workers": Part(
         "clients/contrib/workers/",
-        """clients/contrib/dramatiq/ clients/contrib/taskiq/ clients/contrib/urls.py
-        docs/dramatiq.md docs/taskiq.md""",
+        """clients/contrib/celery/ clients/contrib/dramatiq/ clients/contrib/taskiq/
+        clients/contrib/urls.py clients/contrib/workers/ docs/dramatiq.md docs/taskiq.md""",
     ),
     "adapters": Part(
         "clients/contrib/", "bus/timers.py clients/cache/ clients/contrib/ clients/runtime/clock.py"

@@ -1,10 +1,36 @@
-"""The jobs that the Dramatiq and taskiq workers of the tests run. They report through files."""
+"""The jobs that the workers of every framework run in the tests. They report through files."""
 
+import asyncio
+import json
 import os
+import signal
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 RETRIES = 3
+
+app = None
+"""In a worker, its framework's `App`."""
+
+
+class Options(NamedTuple):
+    """What an `App` is made of. A worker reads it from the environment."""
+
+    url: str
+    retries: int = RETRIES
+    retry_delay_s: float = 0.01
+    has_results: bool = True
+    queues: int = 1
+    processes: int = 2
+    threads: int = 8
+    time_limit_s: float = 0
+
+    @classmethod
+    def of_worker(cls):
+        return cls(*json.loads(os.environ["APP_OPTIONS"]))
 
 
 def note(name, value):
@@ -12,10 +38,21 @@ def note(name, value):
         file.write(f"{value}\n")
 
 
-def hold():
-    note("started", os.getpid())
+def wait_before_ack():
+    """Lets a test kill a worker whose job has counted in its group, but is not acked."""
+    if Path("no-acks").exists():
+        note("unacked", os.getpid())
+        threading.Event().wait()
+
+
+def wait_for_go():
     while not Path("go").exists():
         time.sleep(0.01)
+
+
+def hold():
+    note("started", os.getpid())
+    wait_for_go()
     note("done", "held")
     return "held"
 
@@ -28,13 +65,48 @@ def count(number):
     return number
 
 
-def fail():
-    note("tries", os.getpid())
+def fail(name="", _ballast=""):
+    note("tries", f"{name} {time.time()}")
     raise ValueError("boom")
 
 
-def large():
-    return "x" * 2**20
+def large(size=2**20):
+    note("done", "large")
+    return "x" * size
 
 
-JOBS = (hold, count, fail, large)
+def crash():
+    note("tries", os.getpid())
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def send_when_told(number, in_thread):
+    hold()
+    if in_thread:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(app.send_from_job, "count", number).result()
+    else:
+        app.send_from_job("count", number)
+
+
+async def send_from_task(number):
+    note("started", os.getpid())
+    await asyncio.to_thread(wait_for_go)
+    await asyncio.create_task(app.send_from_task("count", number))
+
+
+async def sleep():
+    await asyncio.Event().wait()
+
+
+async def block_loop():
+    return hold()
+
+
+async def neighbour(number):
+    note("neighbours", number)
+    await asyncio.to_thread(wait_for_go)
+
+
+JOBS = (hold, count, fail, large, crash, send_when_told)
+ASYNC_JOBS = (send_from_task, block_loop, neighbour, sleep)

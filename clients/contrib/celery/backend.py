@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from celery import current_task, exceptions, states
@@ -20,12 +21,13 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from ..large_values import check_size
+from ..workers.waiting import ROOM_WAIT_S, Patience
 from .cluster import cluster_at, stored_name
 from .options import require_encryption
 from .results import parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping
+from .retries import Retries, WorkerStopping, in_worker
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
@@ -245,10 +247,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         request: Any = None,
         **_: Any,
     ) -> Any:
+        arguments = task_id, result, state, traceback, request
+        store = partial(self._store_state, *arguments)
         if self._custom_set:
-            self._retries.call(super()._store_result, task_id, result, state, traceback, request)
-        else:
-            self._store_state(task_id, result, state, traceback, request)
+            store = partial(self._retries.call, partial(super()._store_result, *arguments))
+        # A worker's main process stores failures too, and must not block.
+        is_finished = state == states.SUCCESS and request is not None and in_worker()
+        Patience(room_s=ROOM_WAIT_S if is_finished else 0).call(store)
         if state in states.READY_STATES:
             task_name = getattr(request, "task", None)
             self._cluster.announcements.announce(self._topic(task_id), task_name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +11,7 @@ from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
-from ..urls import parse_worker_url
+from ..urls import PerUrl, parse_worker_url
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -88,7 +87,7 @@ class Cluster:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)
 
 
-cluster_at = functools.cache(Cluster)
+cluster_at = PerUrl(Cluster)
 
 
 def update(cache: Cache, key: str, change: Callable[[bytes], bytes]) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import hashlib
 import secrets
 from collections.abc import Callable
@@ -15,12 +15,13 @@ from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.keys import key as stored_key
-from ..retrying import text_of
-from ..urls import parse_worker_url
-from .cluster import call, client_at, finishing, poll
+from ..workers.jobs import text_of
+from ..workers.site import site_at
+from .cluster import call, current, finishing, poll
+from .counters import Counter, Update
 
-WRITES_MAX = 64
-"""How many of its latest writes a counter remembers."""
+COUNTERS_MAX = 1_000
+"""Counters whose recent collisions a backend remembers."""
 
 
 class CoterieResultBackend(ResultBackend):
@@ -35,7 +36,7 @@ class CoterieResultBackend(ResultBackend):
         **options: Any,
     ) -> None:
         super().__init__(namespace=namespace, encoder=encoder, **options)
-        self.cache = client_at(url).cache(f"{parse_worker_url(url).prefix}dramatiq.results")
+        self.cache = site_at(url).cache("dramatiq.results")
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         name = stored_key(self.build_message_key(message))
@@ -54,32 +55,31 @@ class CoterieResultBackend(ResultBackend):
 
     def _write(self, message: Any, wrapped: Any, ttl_ms: int) -> None:
         name = stored_key(self.build_message_key(message))
-        call(self.cache.set, name, self.encoder.encode(wrapped), ttl=ttl_ms / 1000)
+        data = self.encoder.encode(wrapped)
+        call(lambda: self.cache.set(name, data, ttl=ttl_ms / 1000))
 
 
-def _member_of(key: str) -> bytes | None:
-    """The id of the write, if it counts a finished member of a group."""
-    message = finishing()
-    if hasattr(message, "identity") and message.options.get("group_completion_uuid") == key:
-        return hashlib.blake2b(message.identity.encode(), digest_size=8).digest()
-    return None
-
-
-def _mark(key: str, write: bytes) -> str:
-    return stored_key("counted", key, write.hex())
+def _member_id(key: str) -> bytes | None:
+    """Return an id for a message's arrival at a barrier, which is the same in each run."""
+    message = finishing() or current.get()
+    if not hasattr(message, "identity"):
+        return None
+    text = message.identity
+    if message.options.get("group_completion_uuid") != key:
+        message.barrier_waits[key] += 1
+        text += f"/{message.message_id}/{message.barrier_waits[key]}"
+    return hashlib.blake2b(text.encode(), digest_size=8).digest()
 
 
 class CoterieRateLimiterBackend(RateLimiterBackend):
     """Counters for Dramatiq's rate limiters, barriers and group callbacks.
 
-    A write whose response is lost must not count twice, or a barrier would open early. So each
-    counter is stored with the ids of its latest writes. Nor may a group's member count twice if it
-    runs again. Its write has the same id each time, and gets a key once the counter drops that id.
+    A message that runs again counts once at a barrier, which would otherwise open early.
     """
 
     def __init__(self, url: str = "coterie://") -> None:
-        name = f"{parse_worker_url(url).prefix}dramatiq.limits"
-        self.cache = client_at(url).cache(name, codec="msgpack")
+        self.cache = site_at(url).cache("dramatiq.limits", codec="msgpack")
+        self._counter = functools.lru_cache(COUNTERS_MAX)(functools.partial(Counter, self.cache))
 
     def add(self, key: str, value: int, ttl: int) -> bool:
         return self._update(key, ttl, lambda old: value if old is None else None)
@@ -88,7 +88,9 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         return self._add_if(key, amount, ttl, lambda new: new <= maximum)
 
     def decr(self, key: str, amount: int, minimum: int, ttl: int) -> bool:
-        return self._add_if(key, -amount, ttl, lambda new: new >= minimum)
+        # Only a barrier stops at 1. A limiter gives back what each run has taken.
+        member = _member_id(key) if minimum == 1 else None
+        return self._add_if(key, -amount, ttl, lambda new: new >= minimum, member)
 
     def incr_and_sum(
         self, key: str, keys: Callable[[], list[str]], amount: int, maximum: int, ttl: int
@@ -104,7 +106,7 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         if not self._add_if(key, amount, ttl, fits):
             return False
         # Another process may have raised another key meanwhile. One of the two sees both writes.
-        if call(fits, written):
+        if call(lambda: fits(written)):
             return True
         self.decr(key, amount, 0, ttl)
         return False
@@ -113,49 +115,28 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         return poll(lambda: stored_key(key) in self.cache, timeout)
 
     def wait_notify(self, key: str, ttl: int) -> None:
-        call(self.cache.set, stored_key(key), (0, ()), ttl=ttl / 1000)
+        call(lambda: self.cache.set(stored_key(key), (0, ()), ttl=ttl / 1000))
 
-    def _add_if(self, key: str, amount: int, ttl_ms: int, allows: Callable[[int], bool]) -> bool:
+    def _add_if(
+        self,
+        key: str,
+        amount: int,
+        ttl_ms: int,
+        allows: Callable[[int], bool],
+        member: bytes | None = None,
+    ) -> bool:
         def change(old: int | None) -> int | None:
             new = (old or 0) + amount
             return new if allows(new) else None
 
-        return self._update(key, ttl_ms, change)
+        return self._update(key, ttl_ms, change, member)
 
-    def _update(self, key: str, ttl_ms: int, change: Callable[[int | None], int | None]) -> bool:
-        """Atomically replace a count with `change(count)`, unless that is None."""
-        name, member, ttl_s = stored_key(key), _member_of(key), ttl_ms / 1000
-        write = member or secrets.token_bytes(8)
-
-        def is_applied(writes: list[bytes]) -> bool:
-            may_be_dropped = member and len(writes) == WRITES_MAX
-            return write in writes or bool(may_be_dropped and _mark(key, write) in self.cache)
-
-        def attempt() -> bool:
-            while True:
-                try:
-                    (old, writes), version, _ = self.cache.get_with_meta(name)
-                except KeyError:
-                    if (new := change(None)) is None:
-                        return False
-                    if self.cache.add(name, (new, [write]), ttl=ttl_s):
-                        return True
-                    continue
-                if not is_applied(writes):
-                    if (new := change(old)) is None:
-                        self._ensure_expiry(name, ttl_s)
-                        return False
-                    if member and len(writes) == WRITES_MAX:
-                        self.cache.set(_mark(key, writes[-1]), (0, ()), ttl=ttl_s)
-                    if self.cache.cas(name, (new, [write, *writes][:WRITES_MAX]), version) is None:
-                        continue
-                self.cache.touch(name, ttl_s)
-                return True
-
-        return call(attempt)
-
-    def _ensure_expiry(self, name: str, ttl_s: float) -> None:
-        """`cas` removes the expiry, and its caller may have died before it could set a new one."""
-        with contextlib.suppress(KeyError):
-            if self.cache.ttl(name) is None:
-                self.cache.touch(name, ttl_s)
+    def _update(
+        self,
+        key: str,
+        ttl_ms: int,
+        change: Callable[[int | None], int | None],
+        member: bytes | None = None,
+    ) -> bool:
+        update = Update(change, ttl_ms / 1000, member or secrets.token_bytes(8), bool(member))
+        return call(lambda: self._counter(key).apply(update))

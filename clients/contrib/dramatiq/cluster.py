@@ -1,43 +1,33 @@
-"""Shares one client per URL, and decides who waits out an outage.
-
-Dramatiq logs a middleware's error and then acks the message. A failed write would therefore lose a
-result or the rest of a pipeline. So a worker's threads repeat a call until it succeeds, while other
-threads get an error. If the cluster refuses such a write, the message becomes a dead letter.
-"""
+"""Decides who waits out an outage, and what a refusal does to a finished message."""
 
 from __future__ import annotations
 
-import functools
-import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from contextvars import ContextVar
+from typing import Any, TypeVar
 
-from dramatiq.errors import ConnectionFailed
+import dramatiq
 
-from ...errors import Busy, Full, Indeterminate, Unavailable
-from ...sync import Client
-from ..retrying import ROOM_WAIT_S
-from ..urls import parse_worker_url
+from ..workers.waiting import OUTAGE_ERRORS, ROOM_WAIT_S, Patience
 
-RETRY_S = 0.5
 FIRST_POLL_S, POLL_MAX_S = 0.005, 0.1
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
-logger = logging.getLogger("coterie.dramatiq")
 this_thread = threading.local()
-
-
-@functools.cache
-def client_at(url: str) -> Client:
-    return Client(**parse_worker_url(url).client)
+current: ContextVar[Any] = ContextVar("coterie_message", default=None)
+"""The message that is being processed. An async actor inherits it."""
+running: set[object] = set()
+"""The jobs that this process is running."""
 
 
 def in_worker() -> bool:
-    return getattr(this_thread, "is_worker", False)
+    """Whether this is a worker's thread, or one that an actor may have started."""
+    if getattr(this_thread, "is_worker", False):
+        return True
+    return bool(running) and threading.current_thread() is not threading.main_thread()
 
 
 def finishing() -> Any:
@@ -45,29 +35,22 @@ def finishing() -> Any:
     return getattr(this_thread, "finishing", None)
 
 
-def call_once(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def call(function: Callable[[], T], *, may_wait: bool = True) -> T:
+    """Make a call that is safe to repeat. Outside a worker, an outage raises `ConnectionFailed`.
+
+    Dramatiq logs a middleware's error and then acks. So an error fails the finishing message.
+    """
+    message = finishing()
+    patience = Patience(may_wait and in_worker(), ROOM_WAIT_S if message else 0.0)
     try:
-        return function(*args, **kwargs)
-    except (Unavailable, Indeterminate, Busy) as error:
-        raise ConnectionFailed(error) from error  # type: ignore[no-untyped-call]
-
-
-def call(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Make a call that is safe to repeat. Outside a worker, an outage raises `ConnectionFailed`."""
-    deadline = time.monotonic() + ROOM_WAIT_S
-    while True:
-        try:
-            return call_once(function, *args, **kwargs)
-        except Exception as error:
-            is_outage = isinstance(error, ConnectionFailed) and in_worker()
-            may_fit = isinstance(error, Full) and finishing() and time.monotonic() < deadline
-            if not (is_outage or may_fit):
-                if message := finishing():
-                    message.stuff_exception(error)
-                    message.fail()
-                raise
-            logger.warning("Waiting for the cluster: %s", error)
-            time.sleep(RETRY_S)
+        return patience.call(function)
+    except Exception as error:
+        if message:
+            message.stuff_exception(error)
+            message.fail()
+        if isinstance(error, OUTAGE_ERRORS):
+            raise dramatiq.ConnectionFailed(error) from error  # type: ignore[no-untyped-call]
+        raise
 
 
 def poll(read: Callable[[], T], timeout_ms: float | None) -> T:

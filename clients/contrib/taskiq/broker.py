@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import AsyncGenerator
+from functools import partial
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from ..retrying import describe
-from .cluster import Cluster, call
-from .deliveries import Delivery, Put, Source, Watcher, current
-from .leases import Background, Leases
+from ...errors import CoterieError
+from ..workers.jobs import Put, describe
+from ..workers.waiting import ROOM_WAIT_S, Patience, logger
+from .cluster import Cluster
+from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
+from .listener import Listener
 
 
-def _number(message: BrokerMessage, label: str) -> float:
-    """taskiq passes each label as text, also None."""
-    value = message.labels.get(label)
+@functools.lru_cache(100)  # Each odd value is logged once.
+def _number(label: str, text: str) -> float:
+    """Return a label's value, or 0 if it is no number. Redis's brokers take any value."""
     try:
-        return 0.0 if value in (None, "", "None") else float(value)
-    except (TypeError, ValueError):
-        raise ValueError(f"the label {label} must be a number, not {value!r}") from None
+        if not math.isnan(value := float(text)):
+            return value
+    except ValueError:
+        if text not in ("", "None"):
+            logger.warning("The label %s is ignored, because %r is no number", label, text)
+    return 0.0
 
 
 class CoterieBroker(AsyncBroker):
@@ -28,14 +35,17 @@ class CoterieBroker(AsyncBroker):
     def __init__(self, url: str = "coterie://", *, queue_name: str = "taskiq") -> None:
         super().__init__()
         self.queue_name = queue_name
+        self._url = url
         self._cluster = Cluster(url)
-        self._background = Background()
+        self._listeners: list[Listener] = []
         self._watcher = Watcher()
         self._watcher.set_broker(self)
 
     async def shutdown(self) -> None:
+        worker_brokers.discard(self)
         try:
-            await self._background.finish()
+            while self._listeners:
+                await self._listeners.pop().close()
             await super().shutdown()
         finally:
             await self._cluster.close()
@@ -43,50 +53,59 @@ class CoterieBroker(AsyncBroker):
     async def kick(self, message: BrokerMessage) -> None:
         labels = message.labels
         queue = self._cluster.queue(labels.get("queue_name") or self.queue_name)
-        delay_s = max(_number(message, "delay"), 0.0)
-        put = Put(message.message, delay_s, int(_number(message, "priority")))
         delivery = current.get()
-        if delivery and delivery.is_retried_by(message.task_id, queue):
+        is_retry = delivery is not None and delivery.task_id == message.task_id
+        delay_s = _number("delay", str(labels.get("delay")))
+        if delay_s and not is_retry and delay_s == self._back_off_of(message.task_name):
+            delay_s = 0.0
+        put = Put.of(message.message, delay_s, _number("priority", str(labels.get("priority"))))
+        if delivery and is_retry and delivery.may_retry_on(queue.name):
             delivery.retry = put
+        elif delivery and delivery.result:  # taskiq would log the error, and ack.
+            try:
+                await Patience(True, ROOM_WAIT_S).call_async(put.to(queue, may_repeat=True))
+            except CoterieError as error:
+                delivery.on_refused(error)
+                raise
         elif self.is_scheduler_process:  # It repeats no send, and holds up no worker.
-            await put.send(queue, room_wait_s=math.inf)
+            await Patience(True, math.inf).call_async(put.to(queue, may_repeat=True))
         else:
-            await put.send(queue, persist=delivery is not None)
+            waits = in_worker()
+            await Patience(waits).call_async(put.to(queue, may_repeat=waits))
+
+    def _back_off_of(self, task_name: str) -> float:
+        """Return a decorator's `delay` beside `retry_on_error`, which delays only the retries."""
+        task = self.find_task(task_name)
+        labels = task.labels if task else {}
+        is_retried = str(labels.get("retry_on_error")).lower() == "true"
+        return _number("delay", str(labels.get("delay"))) if is_retried else 0.0
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:
             self.middlewares.insert(0, self._watcher)
-        queue, wanted = self._cluster.queue(self.queue_name), self._cluster.url.queue
-        stored = (await call(queue.stats))["settings"]
-        if not wanted.items() <= stored.items():
-            await call(lambda: queue.configure(**wanted))
-        max_deliveries = (stored | wanted)["max_deliveries"]
-        source = Source(queue, self._cluster.cache("retries"), max_deliveries, self._background)
-        leases = Leases(queue, self._background)
+        if self.is_worker_process:
+            worker_brokers.add(self)
+        listener = await Listener.open(self._url, self.queue_name)
+        self._listeners.append(listener)
         try:
-            while True:
-                lease = await leases.take()
-                delivery = Delivery(lease, source)
-                try:
-                    body = await delivery.body()
-                except BaseException:
-                    async with lease:  # releases it after a cancellation, and nacks it otherwise
-                        raise
-                if problem := self._identify(delivery, body):
-                    await delivery.reject(problem)
+            while job := await listener.take():
+                task_id, problem = self._identify(job.body)
+                if problem:
+                    logger.error("%r is dead: %s", job.message, problem)
+                    await listener.settle(partial(job.reject, problem))
                 else:
-                    yield AckableMessage(data=body, ack=self._watcher.expect(delivery))
+                    delivery = Delivery(job, listener, task_id)
+                    yield AckableMessage(data=job.body, ack=self._watcher.expect(delivery))
         finally:
-            await leases.close()
+            listener.intake.stop()
 
-    def _identify(self, delivery: Delivery, body: bytes) -> str:
-        """Note the task's id, or return why it cannot run. taskiq would discard such a message."""
+    def _identify(self, body: bytes) -> tuple[str, str]:
+        """Return the task's id, and why it cannot run. taskiq would discard such a message."""
         try:
             message = self.formatter.loads(body)
             message.parse_labels()
         except Exception as error:
-            return f"DecodeError: {describe(error)}"
+            return "", f"DecodeError: {describe(error)}"
         if self.find_task(message.task_name) is None:
-            return f"UnknownTask: import {message.task_name!r} in the worker, then redrive"
-        delivery.task_id = message.task_id
-        return ""
+            return "", f"UnknownTask: import {message.task_name!r} in the worker, then redrive"
+        return message.task_id, ""

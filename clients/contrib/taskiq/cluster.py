@@ -1,30 +1,13 @@
-"""Owns a client, and decides who waits out an outage.
-
-taskiq logs a result that it could not store and then acks the message, and its scheduler does not
-repeat a failed send. So workers and schedulers repeat a call until it succeeds, while other callers
-get the error.
-"""
+"""The async client that sends tasks and stores results."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import threading
-import time
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ...aio import AsyncClient
 from ...cache.cache import AsyncCache
-from ...errors import Busy, Full, Indeterminate, Unavailable
 from ...queues.queue import AsyncQueue
 from ..urls import parse_worker_url
-
-RETRY_S = 0.5
-
-T = TypeVar("T")
-
-logger = logging.getLogger("coterie.taskiq")
 
 
 class Cluster:
@@ -50,18 +33,3 @@ class Cluster:
     async def close(self) -> None:
         closing, self._this_thread.client = self._client, None
         await closing.close()
-
-
-async def call(
-    function: Callable[[], Awaitable[T]], *, persist: bool = True, room_wait_s: float = 0.0
-) -> T:
-    """Make a call that is safe to repeat, and with `persist` repeat it through an outage."""
-    deadline = time.monotonic() + room_wait_s
-    while True:
-        try:
-            return await function()
-        except (Unavailable, Indeterminate, Busy, Full) as error:
-            if not persist or (isinstance(error, Full) and time.monotonic() >= deadline):
-                raise
-            logger.warning("Waiting for the cluster: %s", error)
-            await asyncio.sleep(RETRY_S)

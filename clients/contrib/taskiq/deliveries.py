@@ -1,127 +1,73 @@
-"""Settles each message by what became of its task.
+"""Settles each job by what became of its task.
 
 taskiq acks a task that has failed, and retries by sending a copy. The queue would count both as
-successes. So a middleware watches each task: a failure becomes a dead letter, and a retry becomes a
-nack. A nack cannot change the body, so the copy, which has the count of retries, waits in a cache
-for the next delivery.
+successes. So a middleware watches each task: a failure becomes a dead letter, and a retry a nack.
 """
 
 from __future__ import annotations
 
 import asyncio
-import uuid
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 from taskiq import TaskiqMessage, TaskiqMiddleware, TaskiqResult
 from taskiq.exceptions import NoResultError
 
-from ...cache.cache import AsyncCache
-from ...cache.keys import key
-from ...errors import StaleLease
-from ...queues.message import AsyncMessage
-from ...queues.queue import AsyncQueue
-from ..retrying import COPY_TTL_S, can_retry_in_place, describe
-from .cluster import call, logger
-from .leases import Background
-
-UNACKED_DELAY_S = 5
+from ..workers.jobs import Job, Put, describe
+from ..workers.waiting import logger
+from .listener import Listener
 
 current: ContextVar[Delivery | None] = ContextVar("coterie_delivery", default=None)
+worker_brokers: set[object] = set()
+"""The listening brokers, if this process is a `taskiq worker`."""
 
 
-class Put(NamedTuple):
-    body: bytes
-    delay_s: float
-    priority: int
-
-    async def send(self, queue: AsyncQueue, persist: bool = True, room_wait_s: float = 0.0) -> None:
-        dedup_id = uuid.uuid4().hex if persist else None
-        await call(
-            lambda: queue.put(
-                self.body, delay=self.delay_s, priority=self.priority, dedup_id=dedup_id
-            ),
-            persist=persist,
-            room_wait_s=room_wait_s,
-        )
-
-
-class Source(NamedTuple):
-    """The queue that a worker listens to."""
-
-    queue: AsyncQueue
-    copies: AsyncCache
-    max_deliveries: int
-    background: Background
+def in_worker() -> bool:
+    """Whether the caller waits out an outage. A thread that a task starts inherits no context."""
+    return current.get() is not None or bool(worker_brokers)
 
 
 class Delivery:
-    """A message in a worker. The client extends its lease until it is settled."""
+    """A job that taskiq has been given."""
 
-    def __init__(self, lease: AsyncMessage, source: Source) -> None:
-        self.lease, self.source = lease, source
-        self.task_id = ""
+    def __init__(self, job: Job, listener: Listener, task_id: str) -> None:
+        self.job = job
+        self.listener = listener
+        self.task_id = task_id
         self.failure = ""
         self.result: TaskiqResult[Any] | None = None
         self.retry: Put | None = None
         self.is_settled = False
 
-    def _key(self) -> str:
-        """The time tells apart the messages of a queue that was deleted and created again."""
-        return key(self.source.queue.name, self.lease.id, self.lease.enqueued_at)
+    def may_retry_on(self, queue_name: str) -> bool:
+        return queue_name == self.job.source.queue.name and not (self.retry or self.is_settled)
 
-    async def body(self) -> bytes:
-        if self.lease.deliveries == 1:
-            return self.lease.raw
-        return await call(lambda: self.source.copies.get(self._key())) or self.lease.raw
-
-    def is_retried_by(self, task_id: str, queue: AsyncQueue) -> bool:
-        is_same = task_id == self.task_id and queue.name == self.source.queue.name
-        return is_same and not (self.retry or self.is_settled)
+    def on_refused(self, error: Exception) -> None:
+        """Keep the job as a dead letter, because its result or a next step was not stored."""
+        self.failure = self.failure or describe(error)
 
     async def ack(self) -> None:
-        await self._settle(self._finish)
+        if (settle := self.finish()) is not None:
+            await self.listener.settle(settle)
 
-    async def ack_or_nack(self) -> None:
-        try:
-            await self.ack()
-        except Exception as error:  # An unsettled lease would be extended forever.
-            self.nack(describe(error))
-
-    async def reject(self, reason: str) -> None:
-        logger.error("Message %s of %r is dead: %s", self.lease.id, self.source.queue.name, reason)
-        await self._settle(lambda: call(lambda: self.lease.reject(reason)))
-
-    def nack(self, reason: str) -> None:
-        self.source.background.settle(lambda: self.lease.nack(UNACKED_DELAY_S, reason=reason))
-
-    async def _settle(self, action: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await action()
-        except StaleLease:
-            name = self.source.queue.name
-            logger.warning("Message %s of %r lost its lease; it may run again", self.lease.id, name)
+    def finish(self) -> Callable[[], None] | None:
+        """Return the call that settles the job, unless nobody needs to wait for it."""
+        job, result = self.job, self.result
+        if self.is_settled:
+            return None
         self.is_settled = True
-
-    async def _finish(self) -> None:
-        lease, retry, result = self.lease, self.retry, self.result
-        queue, copies, max_deliveries, background = self.source
-        if retry and self.failure and can_retry_in_place(lease.deliveries, max_deliveries):
-            await call(lambda: copies.set(self._key(), retry.body, ttl=retry.delay_s + COPY_TTL_S))
-            await call(lambda: lease.nack(retry.delay_s, reason=self.failure))
-            return
-        if retry:
-            await retry.send(queue)
+        if self.retry:
+            return partial(job.retry, self.retry, self.failure)
         # A middleware that retries through a schedule source leaves `NoResultError`.
-        if self.failure and not retry and result and not isinstance(result.error, NoResultError):
-            await call(lambda: lease.reject(self.failure))
-        elif result and lease.deliveries == 1 < max_deliveries:
-            await background.ack(lease)
-        else:  # Whoever acks early relies on it, and a crash could use up the last delivery.
-            await call(lease.ack)
-        if lease.deliveries > 1:
-            await call(lambda: copies.delete(self._key()))
+        if self.failure and result and not isinstance(result.error, NoResultError):
+            return partial(job.reject, self.failure)
+        # Whoever acks early relies on it, and a crash could use up the last delivery.
+        if result is None or job.message.deliveries >= job.source.max_deliveries:
+            return partial(job.ack, wait=True)
+        self.listener.ack_soon(job)
+        return None
 
 
 class Watcher(TaskiqMiddleware):
@@ -171,10 +117,12 @@ class Watcher(TaskiqMiddleware):
         if delivery.is_settled:
             return
         error = None if task.cancelled() else task.exception()
-        if delivery.retry and not error and not task.cancelled():  # With manual acks, none follows.
-            delivery.source.background.settle(delivery.ack_or_nack)
-            return
-        reason = describe(error) if error else delivery.failure
-        reason = reason or "NotAcked: the task ended without an ack"
-        logger.error("Task %s will run again: %s", delivery.task_id, reason, exc_info=error)
-        delivery.nack(reason)
+        # With manual acks, none follows a retry.
+        is_retried = delivery.retry and not error and not task.cancelled()
+        settle = delivery.finish() if is_retried else None
+        if settle is None:
+            reason = describe(error) if error else delivery.failure
+            reason = reason or "NotAcked: the task ended without an ack"
+            logger.error("Task %s will run again: %s", delivery.task_id, reason, exc_info=error)
+            settle = partial(delivery.job.nack, reason)
+        delivery.listener.intake.in_background(settle)

@@ -13,10 +13,10 @@ from taskiq.exceptions import ResultGetError
 from taskiq.serializers import JSONSerializer
 
 from ...cache.keys import key
-from ...errors import Full, TooLarge
-from ..retrying import ROOM_WAIT_S, describe
-from .cluster import Cluster, call, logger
-from .deliveries import current
+from ...errors import CoterieError, TooLarge
+from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
+from .cluster import Cluster
+from .deliveries import current, in_worker
 
 T = TypeVar("T")
 
@@ -47,9 +47,9 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         try:
             await self._write("results", task_id, result)
-        except (Full, TooLarge) as error:
-            if delivery := current.get():  # It becomes a dead letter, which can be redriven.
-                delivery.failure = delivery.failure or describe(error)
+        except CoterieError as error:
+            if delivery := current.get():
+                delivery.on_refused(error)
             if isinstance(error, TooLarge):  # Tell the caller, who would otherwise wait in vain.
                 changes = {"is_err": True, "return_value": None, "error": error}
                 await self._write("results", task_id, result.model_copy(update=changes))
@@ -75,18 +75,15 @@ class CoterieResultBackend(AsyncResultBackend[T]):
         return TaskProgress[Any].model_validate(self.serializer.loadb(data))
 
     async def _read(self, kind: str, task_id: str) -> bytes | None:
-        cache, in_worker = self._cluster.cache(kind), current.get() is not None
-        data: bytes | None = await call(lambda: cache.get(key(task_id)), persist=in_worker)
+        cache = self._cluster.cache(kind)
+        data: bytes | None = await Patience(in_worker()).call_async(lambda: cache.get(key(task_id)))
         return data
 
     async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
-        cache, in_worker = self._cluster.cache(kind), current.get() is not None
+        cache = self._cluster.cache(kind)
         data = self.serializer.dumpb(value.model_dump(mode="json"))
-        await call(
-            lambda: cache.set(key(task_id), data, ttl=self.ttl),
-            persist=in_worker,
-            room_wait_s=ROOM_WAIT_S,
-        )
+        patience = Patience(True, ROOM_WAIT_S) if in_worker() else Patience()
+        await patience.call_async(lambda: cache.set(key(task_id), data, ttl=self.ttl))
 
 
 class CoterieScheduleSource(ScheduleSource):
@@ -101,8 +98,7 @@ class CoterieScheduleSource(ScheduleSource):
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
         cache, data = self._cluster.cache(self.name), schedule.model_dump_json().encode()
-        in_worker = current.get() is not None
-        await call(lambda: cache.set(key(schedule.schedule_id), data), persist=in_worker)
+        await Patience(in_worker()).call_async(lambda: cache.set(key(schedule.schedule_id), data))
 
     async def delete_schedule(self, schedule_id: str) -> None:
         await self._cluster.cache(self.name).delete(key(schedule_id))
@@ -110,7 +106,7 @@ class CoterieScheduleSource(ScheduleSource):
     async def get_schedules(self) -> list[ScheduledTask]:
         """Waits out an outage. After an error, the scheduler would drop these for a minute."""
         schedules = []
-        for name, data in (await call(self._read_all)).items():
+        for name, data in (await WORKER.call_async(self._read_all)).items():
             try:
                 schedules.append(ScheduledTask.model_validate_json(data))
             except ValueError:
@@ -123,4 +119,4 @@ class CoterieScheduleSource(ScheduleSource):
 
     async def post_send(self, task: ScheduledTask) -> None:
         if task.time is not None and task.cron is None and task.interval is None:
-            await call(lambda: self.delete_schedule(task.schedule_id))
+            await WORKER.call_async(lambda: self.delete_schedule(task.schedule_id))

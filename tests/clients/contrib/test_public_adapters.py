@@ -1,4 +1,4 @@
-"""The adapters for Dramatiq and taskiq need nothing that a user's own adapter could not use."""
+"""The adapters for Dramatiq, taskiq and django.tasks need nothing that a user could not use."""
 
 import ast
 import importlib
@@ -9,11 +9,11 @@ import pytest
 import coterie
 from coterie.clients.contrib.urls import parse_worker_url
 
-SHARED = ("retrying", "urls")
-"""Parts of both adapters, which the same rule holds for."""
+SHARED = ("workers", "urls")
+"""Parts of all three adapters, which the same rule holds for."""
 
 
-def private_uses(source, package):
+def private_uses(source, package, adapter="dramatiq"):
     """Imports of coterie's internals, and private attributes that the source does not define."""
     nodes = list(ast.walk(ast.parse(source)))
     own = {one.name for one in nodes if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
@@ -27,7 +27,7 @@ def private_uses(source, package):
             found += [one.name for one in node.names if one.name.startswith("coterie.")]
         elif isinstance(node, ast.ImportFrom):
             module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
-            found += [one.name for one in node.names if not may_import(module, one.name, package)]
+            found += [one.name for one in node.names if not may_import(module, one.name, adapter)]
     return found
 
 
@@ -35,8 +35,8 @@ def is_private(name):
     return name.startswith("_") and not name.endswith("__")
 
 
-def may_import(module, name, package):
-    if module.startswith((package, *(f"coterie.clients.contrib.{one}" for one in SHARED))):
+def may_import(module, name, adapter):
+    if module.startswith(tuple(f"coterie.clients.contrib.{one}" for one in (adapter, *SHARED))):
         return True
     if not module.startswith("coterie"):
         return not is_private(name)
@@ -44,13 +44,13 @@ def may_import(module, name, package):
     return name in coterie.__all__ and imported is getattr(coterie, name)
 
 
-@pytest.mark.parametrize("name", ["dramatiq", "taskiq"])
+@pytest.mark.parametrize("name", ["dramatiq", "taskiq", "django_tasks", "workers"])
 def test_an_adapter_uses_only_public_names(root, name):
-    files = list((root / "clients/contrib" / name).glob("*.py"))
+    files = list((root / "clients/contrib" / name).rglob("*.py"))
     assert files
-    files += [root / f"clients/contrib/{one}.py" for one in SHARED]
-    for file in files:
-        assert private_uses(file.read_text(), f"coterie.clients.contrib.{name}") == [], file
+    for file in [*files, root / "clients/contrib/urls.py"]:
+        package = ".".join(("coterie", *file.parent.relative_to(root).parts))
+        assert private_uses(file.read_text(), package, name) == [], file
 
 
 @pytest.mark.parametrize(
@@ -80,3 +80,38 @@ def test_a_url_selects_the_client_and_the_queue_settings():
 def test_a_bad_option_is_named(option):
     with pytest.raises(ValueError, match=option.partition("=")[0]):
         parse_worker_url(f"coterie://?{option}")
+
+
+@pytest.mark.parametrize(
+    ("url", "prefix", "advice"),
+    [
+        ("coterie://a/shop&lease=30", "shop&lease=30.", "put a ?"),
+        ("coterie://a/shop ", "shop .", "Remove the space"),
+        ("coterie://a/shop\n", "shop\n.", "line break"),
+        ("coterie://a/0", "0.", "no database number"),
+        ("coterie://a/shop,coterie://b/shop", "shop,coterie://b/shop.", "several nodes"),
+        ("coterie://a/shop2?lease=3", "shop2.", None),
+        ("coterie://a/shop;coterie://b/shop", "shop.", None),
+    ],
+)
+def test_a_slip_in_the_namespace_keeps_its_name_and_gets_one_warning(url, prefix, advice, caplog):
+    assert parse_worker_url(url).prefix == parse_worker_url(url).prefix == prefix
+    assert [advice in text for text in caplog.messages] == ([True] if advice else [])
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        (None, "not NoneType"),
+        ("coterie://a, b/shop", "without spaces"),
+        ("coterie://a,coterie://b", "several nodes"),
+        (" coterie://a", "a space before"),
+        ("a:7001, b:7001", "does not begin with coterie://"),
+        ("redis://:secret@cache/0", "begins with redis://"),
+        ("coterie://user:secret@a", "user or password"),
+    ],
+)
+def test_an_error_in_a_url_names_its_cause_and_no_password(url, cause):
+    with pytest.raises((ValueError, TypeError), match=cause) as raised:
+        parse_worker_url(url)
+    assert "secret" not in str(raised.value)

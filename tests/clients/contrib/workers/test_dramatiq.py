@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -9,8 +10,8 @@ from types import SimpleNamespace
 import dramatiq
 import pytest
 from dramatiq.errors import ConnectionFailed, QueueJoinTimeout
-from dramatiq.middleware import GroupCallbacks, Pipelines, Retries, TimeLimit
-from dramatiq.rate_limits import Barrier
+from dramatiq.middleware import GroupCallbacks, Pipelines, Retries, SkipMessage, TimeLimit
+from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter
 from dramatiq.results import ResultFailure, Results
 
 import coterie
@@ -238,3 +239,121 @@ def test_both_runs_of_a_pipelines_step_send_the_same_member(broker):
     assert [step.identity for step in take(3)] == [one.identity, one.identity, other.identity]
     assert one.identity != other.identity
     consumer.close()
+
+
+@pytest.mark.parametrize("where", ["actor", "middleware"])
+def test_each_arrival_at_any_barrier_counts_once_however_often_its_message_runs(url, broker, where):
+    barrier = Barrier(CoterieRateLimiterBackend(url), "any")
+    barrier.create(3)
+    arrivals = []
+
+    def arrive(*_, **__):
+        arrivals.extend([barrier.wait(block=False), barrier.wait(block=False)])
+
+    hook = dramatiq.Middleware()
+    setattr(hook, f"{'before' if where == 'actor' else 'after'}_process_message", arrive)
+    broker.add_middleware(hook)
+    dramatiq.actor(lambda: None, actor_name="a", broker=broker).send()
+    consumer = broker.consume("default", timeout=50)
+    for _ in range(3):
+        message = until(lambda: next(consumer), "the message")
+        broker.emit_before("process_message", message)
+        broker.emit_after("process_message", message)
+        broker.emit_before("ack", message)
+        consumer.requeue([message])
+    consumer.close()
+    assert arrivals == [False] * 6
+    assert barrier.wait(block=False)
+
+
+def test_each_run_of_a_message_gives_its_limiters_place_back(url, broker, worker):
+    mutex = ConcurrentRateLimiter(CoterieRateLimiterBackend(url), "mutex")
+    runs = []
+
+    def fail():
+        with mutex.acquire():
+            runs.append(1)
+        raise ValueError
+
+    dramatiq.actor(fail, broker=broker, max_retries=2, max_backoff=1).send()
+    broker.join("default", timeout=30_000)
+    assert len(runs) == 3
+
+
+@pytest.mark.parametrize(("processes", "threads"), [(4, 8), (32, 1)])
+def test_a_member_of_a_group_costs_at_most_three_writes(url, monkeypatch, processes, threads):
+    size, writes = 320, []
+
+    def counted(method):
+        def write(cache, key, *arguments, **options):
+            writes.extend(key if isinstance(key, dict) else [key])
+            return method(cache, key, *arguments, **options)
+
+        return write
+
+    backends = [CoterieRateLimiterBackend(url) for _ in range(processes)]
+    Barrier(backends[0], "group").create(size)
+    for name in ("add", "cas", "set", "set_many", "touch"):
+        monkeypatch.setattr(coterie.Cache, name, counted(getattr(coterie.Cache, name)))
+
+    def finish(thread):
+        barrier, outcomes = Barrier(backends[thread % processes], "group"), []
+        for member in range(size // 32):
+            options = {"group_completion_uuid": "group"}
+            this_thread.finishing = SimpleNamespace(identity=f"{thread}/{member}", options=options)
+            outcomes.append(barrier.wait(block=False))
+        return sum(outcomes)
+
+    with ThreadPoolExecutor(processes * threads) as pool:
+        assert sum(pool.map(finish, range(32))) == 1
+    assert len(writes) <= 3 * size
+
+
+@pytest.mark.parametrize(
+    ("max_priority", "given", "order"),
+    [
+        (None, [0, 5, 300, 127], [300, 127, 5, 0]),
+        (3, [0, 3, 9, 2], [3, 9, 2, 0]),
+        (255, [0, 200, 255, 1], [255, 200, 1, 0]),
+    ],
+)
+def test_priorities_are_capped_as_on_rabbitmq(url, max_priority, given, order):
+    broker = CoterieBroker(url, max_priority=max_priority)
+    for priority in given:
+        broker.enqueue(dramatiq.Message("default", "a", (), {}, {"broker_priority": priority}))
+    bodies = [json.loads(one.body) for one in broker.queue("default").peek(9)]
+    assert [body["options"]["broker_priority"] for body in bodies] == order
+
+
+def test_a_body_that_was_put_with_its_eta_waits_in_the_queue(broker, worker):
+    ran = threading.Event()
+    actor = dramatiq.actor(ran.set, actor_name="a", broker=broker)
+    later = actor.message_with_options(eta=(time.time() + 600) * 1000)
+    broker.queue("default").put_many([later.encode()] * 20)
+    broker.queue("default").put(actor.message_with_options(eta=1).encode())
+    wanted = {"delayed": 20, "leased": 0, "ready": 0}
+    until(lambda: wanted.items() <= broker.queue("default").stats().items(), "the delays")
+    assert ran.wait(30)
+
+
+def test_a_message_that_was_returned_is_skipped_without_a_result(url, broker):
+    broker.add_middleware(Results(backend=(backend := CoterieResultBackend(url))))
+    dramatiq.actor(lambda: None, actor_name="a", broker=broker, store_results=True).send()
+    consumer = broker.consume("default", timeout=50)
+    message = until(lambda: next(consumer), "the message")
+    consumer.stop()
+    with pytest.raises(SkipMessage):
+        broker.emit_before("process_message", message)
+    broker.emit_after("skip_message", message)
+    consumer.ack(message)
+    consumer.close()
+    assert backend.cache.size() == 0
+    assert broker.queue("default").get(timeout=5).deliveries == 1
+
+
+def test_brokers_share_a_client_until_one_is_closed(url):
+    first, second = CoterieBroker(url), CoterieBroker(url)
+    first.close()
+    assert first.client is second.client is not CoterieBroker(url).client
+    second.enqueue(dramatiq.Message("default", "a", (), {}, {}))
+    assert first.queue("default").qsize() == 1

@@ -6,7 +6,14 @@ import uuid
 from datetime import UTC, datetime
 
 import pytest
-from taskiq import Context, ScheduledTask, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware
+from taskiq import (
+    Context,
+    ScheduledTask,
+    SimpleRetryMiddleware,
+    SmartRetryMiddleware,
+    TaskiqDepends,
+    TaskiqMiddleware,
+)
 from taskiq.acks import AcknowledgeType
 from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.receiver import Receiver
@@ -260,18 +267,52 @@ def test_a_sync_task_sends_from_its_own_loop(broker):
     asyncio.run(main())
 
 
-def test_a_label_that_is_no_number_is_named(broker, queue):
+def test_a_label_that_is_no_number_is_ignored_with_a_warning(broker, queue, caplog):
     kicker = broker.register_task(lambda: None, "task").kicker
 
     async def main():
         await kicker().with_labels(delay=None, priority=1.0).kiq()
-        with pytest.raises(Exception) as refusal:
-            await kicker().with_labels(priority="high").kiq()
-        assert "the label priority" in str(refusal.value.__cause__)
+        await kicker().with_labels(priority="urgent", delay=float("nan")).kiq()
+        await kicker().with_labels(priority=float("inf")).kiq()
         await broker.shutdown()
 
     asyncio.run(main())
-    assert [message.priority for message in queue.peek(2)] == [1]
+    assert [message.priority for message in queue.peek(9)] == [127, 1, 0]
+    assert "The label priority is ignored" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("declared", "given", "is_delayed"),
+    [
+        ({"retry_on_error": True, "delay": 600}, {}, False),
+        ({"retry_on_error": True, "delay": 600}, {"delay": 900}, True),
+        ({"retry_on_error": True}, {"delay": 600}, True),
+        ({"retry_on_error": False, "delay": 600}, {}, True),
+        ({"delay": 600}, {}, True),
+    ],
+)
+def test_only_a_decorators_back_off_delays_no_first_run(broker, queue, declared, given, is_delayed):
+    task = broker.register_task(lambda: None, "task", **declared)
+
+    async def main():
+        await task.kicker().with_labels(**given).kiq()
+        await broker.shutdown()
+
+    asyncio.run(main())
+    assert queue.stats()["delayed"] == is_delayed
+
+
+def test_a_decorators_back_off_delays_the_retry(broker, queue):
+    broker.add_middlewares(SmartRetryMiddleware())
+    task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, delay=600)
+
+    async def main():
+        async with working(broker):
+            await task.kiq()
+            await eventually(lambda: queue.stats()["delayed"], "the retry")
+
+    asyncio.run(main())
+    assert queue.retrying()[0].failure.type == "ZeroDivisionError"
 
 
 def test_a_refused_requeue_is_not_held_with_manual_acks(broker, queue):

@@ -1,14 +1,11 @@
-"""Dramatiq's and taskiq's workers, under their own command lines."""
+"""Dramatiq's and taskiq's workers, under their own command lines. See also `test_scenarios.py`."""
 
-import contextlib
-import importlib
 import os
 import re
 import signal
 import subprocess
 import sys
 import time
-import uuid
 from datetime import UTC, datetime
 
 import pytest
@@ -16,67 +13,14 @@ import pytest
 from support.clusters import new_cluster
 from support.processes import clean_environment, coterie, until
 from support.worker_jobs import RETRIES
+from support.worker_sites import framework_of, process_group, sites
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["dramatiq", "taskiq"])
-def framework(request):
-    pytest.importorskip(request.param)
-    return importlib.import_module(f"support.{request.param}_app")
-
-
-@contextlib.contextmanager
-def process_group(arguments, directory, **env):
-    with open(directory / "log", "a") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-m", *arguments],
-            cwd=directory,
-            env=clean_environment(**env),
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-        print((directory / "log").read_text()[-4_000:])
-
-
-class Site:
-    """A namespace with an application, its queue and the files that its jobs write."""
-
-    def __init__(self, framework, cluster, client, directory, root, options):
-        hosts, namespace = ",".join(cluster.endpoints).replace("tcp://", ""), uuid.uuid4().hex
-        self.url = f"coterie://{hosts}/{namespace}?{options}"
-        self.app = framework.App(self.url)
-        self.queue = client.queue(f"{namespace}.{framework.QUEUE}")
-        self.directory = directory
-        self._command = framework.WORKER
-        self._path = os.pathsep.join([str(root / "tests"), *sys.path])
-
-    def worker(self):
-        return process_group(self._command, self.directory, URL=self.url, PYTHONPATH=self._path)
-
-    def lines(self, name):
-        path = self.directory / name
-        return path.read_text().splitlines() if path.exists() else []
-
-    def until(self, **wanted):
-        until(lambda: wanted.items() <= self.queue.stats().items(), f"a queue with {wanted}", 50)
-
-
-@pytest.fixture
-def site_on(framework, tmp_path, root):
-    with contextlib.ExitStack() as stack:
-
-        def site_on(cluster, options="lease=2"):
-            client = stack.enter_context(cluster.client())
-            return Site(framework, cluster, client, tmp_path, root, options)
-
+def site_on(request, tmp_path):
+    with sites(framework_of(request.param), tmp_path) as site_on:
         yield site_on
 
 
@@ -107,11 +51,9 @@ def test_a_job_is_retried_as_often_as_it_asks_and_then_dead(site_on, cluster, ma
         assert len(site.lines("tries")) > 1 + RETRIES
 
 
-def test_queue_why_names_the_failure_of_jobs_that_will_be_retried(
-    site_on, framework, cluster, tmp_path
-):
-    site = site_on(cluster)
-    framework.App(site.url, retry_delay_s=600).send("fail", [()] * 5)
+def test_queue_why_names_the_failure_of_jobs_that_will_be_retried(site_on, cluster, tmp_path):
+    site = site_on(cluster, retry_delay_s=600)
+    site.app.send("fail", [()] * 5)
     with site.worker():
         site.until(retrying=5, acked=0)
         endpoints = ",".join(cluster.endpoints)
@@ -177,29 +119,11 @@ def test_a_result_outlasts_an_outage(site_on, tmp_path):
         assert site.app.results(sent) == ["held"] and len(site.lines("started")) == 1
 
 
-def test_no_job_is_lost_with_a_leader_and_a_worker(site_on, tmp_path):
-    numbers = range(10_000)
-    with new_cluster(3) as cluster:
-        site = site_on(cluster, "lease=5")
-        sent = site.app.send("count", [(number,) for number in numbers])
-        (tmp_path / "stop-6").touch()
-        with site.worker():
-            until(lambda: len(site.lines("done")) > 1_000, "the first jobs")
-            cluster.kill(cluster.leader(site.queue.stats()["partition"]))
-            until(lambda: len(site.lines("done")) > 5_000, "jobs after the failover")
-            until(lambda: site.queue.stats()["running"], "jobs to die with their worker")
-        (tmp_path / "stop-6").unlink()
-        with site.worker():
-            site.until(ready=0, leased=0, delayed=0, dead=0)
-        assert set(site.lines("done")) == set(map(str, numbers))
-        assert site.app.results(sent) == list(numbers)
-
-
 def guide(name, root, directory):
     """Write the guide's `tasks.py`. Return its commands and its program."""
     pytest.importorskip(name)
     page = (root / f"docs/{name}.md").read_text()
-    tasks, program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    tasks, program, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (directory / "tasks.py").write_text(tasks)
     return [one.split() for one in re.findall(rf"`({name} [^`]*tasks[^`]*)`", page)], program
 

@@ -1,0 +1,5 @@
+"""A backend for `django.tasks`, and an app with the command `coterie_worker`."""
+
+from .backend import CoterieBackend
+
+__all__ = ["CoterieBackend"]

@@ -1,0 +1,99 @@
+"""A task's record, which is both the body of its message and its stored result."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django import tasks  # type: ignore[import-untyped]
+from django.tasks.base import TaskError  # type: ignore[import-untyped]
+from django.utils.module_loading import import_string  # type: ignore[import-untyped]
+
+TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Task(tasks.Task):  # type: ignore[misc]
+    """Adds the arguments of `@task` that override the backend's `RETRIES` and `TIME_LIMIT`."""
+
+    retries: int | None = None
+    time_limit: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskResult(tasks.TaskResult):  # type: ignore[misc]
+    """Carries the return value, for which Django's own class has only a private field."""
+
+    value: Any = None
+
+    @property
+    def return_value(self) -> Any:
+        tasks.TaskResult.return_value.fget(self)  # raises unless the task has succeeded
+        return self.value
+
+    def refresh(self) -> None:
+        latest = self.task.get_backend().get_result(self.id)
+        for name in ("status", "errors", "worker_ids", "value", *TIMES):
+            object.__setattr__(self, name, getattr(latest, name))
+
+    async def arefresh(self) -> None:
+        await sync_to_async(self.refresh)()
+
+
+@dataclass(kw_only=True)
+class Record:
+    """Times are in ISO 8601. Each error is the path of its class, and its traceback."""
+
+    id: str
+    path: str
+    queue_name: str
+    priority: int
+    run_after: str | None
+    args: list[Any]
+    kwargs: dict[str, Any]
+    status: str = "READY"
+    times: dict[str, str] = field(default_factory=dict)
+    errors: list[tuple[str, str]] = field(default_factory=list)
+    worker_ids: list[str] = field(default_factory=list)
+    value: Any = None
+
+    @classmethod
+    def decode(cls, data: bytes) -> Record:
+        """Ignores the fields that a later release may add."""
+        known = {one.name for one in dataclasses.fields(cls)}
+        return cls(**{name: value for name, value in json.loads(data).items() if name in known})
+
+    def encode(self) -> bytes:
+        return json.dumps(vars(self)).encode()
+
+    def to_result(self, backend: str) -> TaskResult:
+        """Raises ImportError if this process lacks the task."""
+        task = import_string(self.path)
+        if not isinstance(task, tasks.Task):
+            raise ImportError(f"{self.path} is not a task")
+        run_after = _parse(self.run_after)
+        task = task.using(
+            priority=self.priority, queue_name=self.queue_name, run_after=run_after, backend=backend
+        )
+        errors = [TaskError(exception_class_path=one, traceback=text) for one, text in self.errors]
+        fields = {name: _parse(self.times.get(name)) for name in TIMES}
+        return TaskResult(
+            task=task,
+            id=self.id,
+            status=tasks.TaskResultStatus(self.status),
+            args=self.args,
+            kwargs=self.kwargs,
+            backend=backend,
+            errors=errors,
+            worker_ids=list(self.worker_ids),
+            value=self.value,
+            **fields,
+        )
+
+
+def _parse(time: str | None) -> datetime | None:
+    return None if time is None else datetime.fromisoformat(time)

@@ -1,0 +1,178 @@
+"""Passes a queue's jobs to Dramatiq's worker, and settles each by what became of it."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from concurrent import futures
+from typing import Any
+
+import dramatiq
+from dramatiq.middleware import SkipMessage
+
+from ..workers.intake import Intake
+from ..workers.jobs import Job, Put, Source, describe
+from ..workers.waiting import logger
+
+IDENTITY = "coterie_identity"
+"""The option by which a retry or a pipeline's next step counts as the same member of a group."""
+
+
+def number_of(message: dramatiq.Message[Any], option: str) -> float:
+    """Return an option's value, or 0 if it is no number. Redis's broker takes any value."""
+    value = message.options.get(option)
+    return value if isinstance(value, int | float) and math.isfinite(value) else 0
+
+
+def seconds_until_due(message: dramatiq.Message[Any]) -> float:
+    return number_of(message, "eta") / 1000 - time.time()
+
+
+class Delivery(dramatiq.MessageProxy):
+    """A message in a worker. It knows its consumer, because Dramatiq may replace that meanwhile."""
+
+    def __init__(self, message: dramatiq.Message[Any], job: Job, consumer: Consumer) -> None:
+        super().__init__(message)
+        self.job = job
+        self.lease = job.message
+        self.consumer = consumer
+        self.failure = ""
+        self.retry: Put | None = None
+        self.barrier_waits: Counter[str] = Counter()
+        """How often this run has reached each barrier."""
+        self.is_settled = False
+        self.is_returned = False
+
+    def start(self) -> None:
+        """Raise `SkipMessage` if a worker that stops has returned the message meanwhile."""
+        self.consumer.on_started(self)
+        if self.is_returned:
+            raise SkipMessage
+
+    def stuff_exception(self, exception: BaseException) -> None:
+        super().stuff_exception(exception)
+        self.failure = describe(exception)
+
+    @property
+    def identity(self) -> str:
+        """It is the same in each delivery. Two sends of one message have the same `message_id`."""
+        return str(self.options.get(IDENTITY) or self.job.key)
+
+    def is_continued_by(self, message: dramatiq.Message[Any]) -> bool:
+        next_step = self.options.get("pipe_target") or {}
+        return message.message_id in (self.message_id, next_step.get("message_id"))
+
+    def awaits_retry(self) -> bool:
+        return bool(self.failure) and not (self.retry or self.is_settled)
+
+
+class Consumer(dramatiq.Consumer):
+    """Holds up to `prefetch` messages, whose leases the client extends until they are settled."""
+
+    def __init__(
+        self,
+        source: Source,
+        priority_of: Callable[[dramatiq.Message[Any]], float],
+        prefetch: int,
+        timeout_s: float,
+    ) -> None:
+        self._intake = Intake(source)
+        self._name = source.label
+        self._priority_of = priority_of
+        self._timeout_s = timeout_s
+        self._long_wait: futures.Future[int] | None = None
+        self._unstarted: dict[Job, Delivery] = {}
+        self._room = prefetch
+        self._changed = threading.Condition()
+
+    def __next__(self) -> Delivery | None:
+        job = self._intake.pop() or self._receive()
+        if job is None or (message := self._decode(job)) is None:
+            return None
+        delivery = Delivery(message, job, self)
+        with self._changed:
+            self._room -= 1
+            self._unstarted[job] = delivery
+        if self._intake.is_stopped:
+            self.stop()
+        return delivery
+
+    def _receive(self) -> Job | None:
+        """Wait for at most the timeout, so that the worker can pause and stop."""
+        with self._changed:
+            room = self._changed.wait_for(lambda: self._room, self._timeout_s)
+        if room and self._long_wait is None and not self._intake.receive(room, self._timeout_s):
+            self._long_wait = self._intake.receive_in_thread(room)
+        elif self._long_wait and futures.wait([self._long_wait], self._timeout_s).done:
+            ended = self._long_wait
+            self._long_wait = None
+            ended.result()
+        return self._intake.pop()
+
+    def _decode(self, job: Job) -> dramatiq.Message[Any] | None:
+        """Return the job's message, or settle a job that cannot run now."""
+        try:
+            message: dramatiq.Message[Any] = dramatiq.Message.decode(job.body)
+            if not (isinstance(message.actor_name, str) and isinstance(message.options, dict)):
+                raise TypeError("actor_name must be a string, and options a dict")
+        except Exception as error:
+            reason = describe(error.__cause__ or error)
+            logger.error("%r cannot be decoded: %s", job.message, reason)
+            job.reject(f"DecodeError: {reason}")
+            return None
+        if "eta" in message.options:  # Dramatiq would hold it until then, in place of other jobs.
+            if (delay_s := seconds_until_due(message)) > 0:
+                job.retry(Put.of(job.body, delay_s, self._priority_of(message)))
+                return None
+            del message.options["eta"]
+        # The worker finds the consumer by this name.
+        return message if message.queue_name == self._name else message.copy(queue_name=self._name)
+
+    def on_started(self, delivery: Delivery) -> None:
+        with self._changed:
+            self._unstarted.pop(delivery.job, None)
+
+    def ack(self, message: dramatiq.MessageProxy) -> None:
+        assert isinstance(message, Delivery)
+        if not message.consumer._let_go(message):
+            return
+        job, retry = message.job, message.retry
+        if message.failed:
+            job.reject(message.failure or "a middleware failed the message", retry)
+        elif retry:
+            job.retry(retry, message.failure)
+        else:
+            job.ack()
+
+    nack = ack  # `message.failed` tells them apart
+
+    def requeue(self, messages: Iterable[dramatiq.MessageProxy]) -> None:
+        for message in messages:
+            assert isinstance(message, Delivery)
+            if message.consumer._let_go(message):
+                self._intake.in_background(message.job.release)
+
+    def _let_go(self, delivery: Delivery) -> bool:
+        """Free a delivery's place. Return False if it is settled already."""
+        with self._changed:
+            if delivery.is_settled:
+                return False
+            delivery.is_settled = True
+            self._unstarted.pop(delivery.job, None)
+            self._room += 1
+            self._changed.notify()
+            return True
+
+    def stop(self) -> None:
+        """Receive nothing more, and return the messages that no thread has started."""
+        self._intake.stop()
+        with self._changed:
+            for delivery in self._unstarted.values():
+                delivery.is_returned = True
+            self.requeue(list(self._unstarted.values()))
+
+    def close(self) -> None:
+        self._intake.close()

@@ -1,0 +1,79 @@
+"""Lets taskiq's event loop use the worker layer, whose calls block.
+
+taskiq handles one message per turn of the loop, and a thread for each would cost more than a short
+task. So jobs are received and acked in batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+
+from ..workers.intake import Intake
+from ..workers.jobs import Job, Source
+from ..workers.site import Site
+from ..workers.waiting import WORKER, in_thread
+
+BATCH_MAX = 100
+BATCH_S = 0.1
+"""A batch has as many jobs as the worker has lately taken in this time."""
+ACK_DELAY_S = 0.02
+
+
+class Listener:
+    """The jobs of one queue, for one caller at a time. It has a client of its own."""
+
+    def __init__(self, site: Site, source: Source) -> None:
+        self.source = source
+        self.intake = Intake(source)
+        self._site = site
+        self._taken = 0
+        self._received_at = 0.0
+        self._finished: list[Job] = []
+        self._mutex = threading.Lock()
+
+    @classmethod
+    async def open(cls, url: str, name: str) -> Listener:
+        site = Site(url)
+
+        async def configure() -> Source:
+            label = site.url.prefix + name
+            making = in_thread(lambda: Source(site, name, "taskiq.retries", label))
+            return await asyncio.wrap_future(making)
+
+        return cls(site, await WORKER.call_async(configure))
+
+    async def take(self) -> Job | None:
+        """Wait for the next job. Return None once the listener has stopped."""
+        while (job := self.intake.pop()) is None and not self.intake.is_stopped:
+            fits = self._taken * BATCH_S / max(time.monotonic() - self._received_at, 1e-6)
+            count = max(1, min(int(fits), 2 * self._taken, BATCH_MAX))
+            await asyncio.wrap_future(self.intake.receive_in_thread(count))
+            self._taken = 0
+            self._received_at = time.monotonic()
+        self._taken += 1
+        return job
+
+    async def settle(self, action: Callable[[], None]) -> None:
+        await asyncio.wrap_future(self.intake.in_background(action))
+
+    def ack_soon(self, job: Job) -> None:
+        """Ack a job with others that finish at about the same time."""
+        with self._mutex:
+            self._finished.append(job)
+            if len(self._finished) == 1:
+                self.intake.in_background(self._ack_finished)
+
+    def _ack_finished(self) -> None:
+        time.sleep(ACK_DELAY_S)
+        with self._mutex:
+            jobs = self._finished
+            self._finished = []
+        for job in jobs:
+            job.ack()
+
+    async def close(self) -> None:
+        await asyncio.wrap_future(in_thread(self.intake.close))
+        await asyncio.wrap_future(in_thread(self._site.client.close))

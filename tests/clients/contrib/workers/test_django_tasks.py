@@ -1,0 +1,146 @@
+"""What the backend for `django.tasks` does beyond `test_scenarios.py`."""
+
+import asyncio
+import re
+import subprocess
+import sys
+
+import pytest
+
+from support.clusters import new_cluster
+from support.processes import clean_environment, until
+from support.worker_sites import framework_of, process_group, sites
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def framework():
+    return framework_of("django")
+
+
+@pytest.fixture
+def site_on(framework, tmp_path):
+    with sites(framework, tmp_path) as site_on:
+        yield site_on
+
+
+def test_a_result_goes_from_ready_through_running_to_successful(site_on, cluster):
+    site = site_on(cluster, processes=1)
+    (result,) = site.app.send("hold", priority=5)
+    result.refresh()
+    assert (result.status, result.attempts, result.task.priority) == ("READY", 0, 5)
+    with site.worker():
+        until(lambda: site.lines("started"), "the task")
+        asyncio.run(result.arefresh())
+        assert (result.status, result.finished_at) == ("RUNNING", None)
+        with pytest.raises(ValueError, match="not finished"):
+            _ = result.return_value
+        site.touch("go")
+        assert site.app.results([result]) == ["held"]
+    assert result.enqueued_at <= result.started_at == result.last_attempted_at < result.finished_at
+    assert result.task.get_result(result.id) == result
+
+
+def test_an_unknown_id_has_no_result(site_on, framework, cluster):
+    from django.tasks.exceptions import TaskResultDoesNotExist
+
+    site_on(cluster)
+    for result_id in ("absent", "", "x" * 1_000, 7):
+        with pytest.raises(TaskResultDoesNotExist):
+            framework.hold.get_result(result_id)
+
+
+def test_each_retry_leaves_its_error_and_the_last_a_dead_letter(site_on, cluster):
+    site = site_on(cluster, "max_deliveries=4", retries=5)
+    (result,) = site.app.send("fail")
+    with site.worker():
+        assert site.app.results([result]) == ["ValueError"]
+        site.until(dead=1)
+    assert result.attempts == len(result.errors) == len(site.lines("tries")) == 6
+    assert "boom" in result.errors[0].traceback
+    assert site.queue.dead_letters()[0].reason == "ValueError: boom"
+
+
+def test_a_task_that_keeps_killing_its_worker_ends_as_failed(site_on, cluster):
+    site = site_on(cluster, "lease=1&max_deliveries=4", processes=1)
+    (result,) = site.app.send("crash")
+    for _ in range(3):
+        with site.worker() as worker:
+            assert worker.wait(30) < 0
+    with site.worker():
+        assert site.app.results([result]) == ["WorkerLost"]
+        site.until(dead=1)
+    assert result.attempts == len(site.lines("tries")) == 3
+
+
+def test_what_cannot_run_is_dead_and_the_worker_goes_on(site_on, cluster):
+    site = site_on(cluster, processes=1)
+    sent = site.app.send("large") + site.app.send("count", [(7,)])
+    unknown = site.queue.peek()[0].body.replace(b"django_app.large", b"django_app.absent")
+    no_task = unknown.replace(b"django_app.absent", b"django_app.App")
+    site.queue.put_many(
+        [
+            b"\xff",
+            b"[]",
+            b"{}",
+            *(re.sub(b'"id": "', b'"id": "x', one) for one in (unknown, no_task)),
+        ]
+    )
+    with site.worker():
+        assert site.app.results(sent) == ["TooLarge", 7]
+        site.until(dead=6, acked=1)
+    causes = sorted(letter.reason.partition(":")[0] for letter in site.queue.dead_letters())
+    assert causes == ["DecodeError"] * 3 + ["ImportError"] * 2 + ["TooLarge"]
+    assert site.lines("done").count("large") == 1
+
+
+def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_on, cluster):
+    site = site_on(cluster, processes=1, threads=2, retries=0, time_limit_s=0.5)
+    with site.worker() as worker:
+        assert site.app.results(site.app.send("sleep", [()] * 3)) == ["TimeoutError"] * 3
+        assert site.app.results(site.app.send("count", [(1,)])) == [1]
+        assert site.app.results(site.app.send("hold", [()] * 2)) == ["TimeoutError"] * 2
+        assert worker.wait(30) == 1
+    assert "beyond their time limit" in site.lines("log")[-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"URL": None}, "not NoneType"),
+        ({"URL": "redis://cache"}, "begins with redis://"),
+        ({"RETRYS": 1}, "unknown option 'RETRYS'"),
+        ({"TIME_LIMIT": "5"}, "TIME_LIMIT must be"),
+    ],
+)
+def test_a_bad_option_is_named(framework, options, text):
+    from django.tasks.exceptions import InvalidTaskBackend
+
+    from coterie.clients.contrib.django_tasks import CoterieBackend
+
+    with pytest.raises(InvalidTaskBackend, match=text):
+        CoterieBackend("default", {"OPTIONS": options})
+
+
+def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
+    page = (root / "docs/django-tasks.md").read_text()
+    settings, tasks, program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    subprocess.run([sys.executable, "-m", "django", "startproject", "shop", tmp_path], check=True)
+    with open(tmp_path / "shop/settings.py", "a") as file:
+        file.write(settings)
+    (tmp_path / "tasks.py").write_text(tasks)
+
+    def manage(*arguments):
+        command = [sys.executable, "manage.py", *arguments]
+        environment = clean_environment(**env)
+        return subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=50
+        )
+
+    with new_cluster(1) as cluster:
+        env = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
+        with process_group(["manage", "coterie_worker"], tmp_path, **env):
+            assert manage("shell", "-v0", "-c", program).stdout == "3\n"
+        assert "must be one of default" in manage("coterie_worker", "--queue=mail").stderr
+        assert "not a CoterieBackend" in manage("coterie_worker", "--backend=other").stderr

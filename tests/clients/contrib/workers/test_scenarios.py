@@ -1,0 +1,268 @@
+"""One table of scenarios, which runs against every adapter with its framework's real workers.
+
+A new adapter gets a column in `worker_sites.MODULES`. A new scenario runs for all columns, unless
+it says why one cannot apply.
+"""
+
+import time
+import urllib.request
+from collections import defaultdict
+from itertools import pairwise
+
+import pytest
+
+import coterie
+
+from support.clusters import new_cluster
+from support.processes import until
+from support.worker_jobs import Options
+from support.worker_sites import MODULES, framework_of, sites
+
+pytestmark = pytest.mark.slow
+
+SMALL_CACHES = {"COTERIE_CACHE_MEMORY_BYTES": "8MiB"}
+
+
+def scenario(**reasons):
+    """Run a test for each framework, except those with a reason why it cannot apply."""
+    assert reasons.keys() <= MODULES.keys()
+    names = [name for name in MODULES if name not in reasons]
+    return pytest.mark.parametrize("framework", names, indirect=True)
+
+
+@pytest.fixture
+def framework(request):
+    return framework_of(request.param)
+
+
+@pytest.fixture
+def site_on(framework, tmp_path):
+    with sites(framework, tmp_path) as site_on:
+        yield site_on
+
+
+def holds_for(seconds, condition):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        assert condition()
+        time.sleep(0.01)
+
+
+def has_async_jobs(site):
+    return hasattr(site.app, "send_from_task")
+
+
+@scenario()
+def test_no_job_is_lost_with_a_leader_and_a_worker(site_on, tmp_path):
+    numbers = range(10_000)
+    with new_cluster(3) as cluster:
+        site = site_on(cluster, "lease=5")
+        sent = site.app.send("count", [(number,) for number in numbers])
+        site.touch("stop-6")
+        with site.worker():
+            until(lambda: len(site.lines("done")) > 1_000, "the first jobs", 120)
+            cluster.kill(cluster.leader(site.queue.stats()["partition"]))
+            until(lambda: len(site.lines("done")) > 5_000, "jobs after the failover", 120)
+            until(lambda: site.queue.stats()["running"], "jobs to die with their worker")
+        (tmp_path / "stop-6").unlink()
+        with site.worker():
+            site.until(ready=0, leased=0, delayed=0, dead=0)
+        assert set(site.lines("done")) == set(map(str, numbers))
+        assert site.app.results(sent) == list(numbers)
+
+
+@scenario()
+def test_a_jobs_own_sends_outlast_a_lost_quorum_from_any_thread_or_task(site_on):
+    with new_cluster(3) as cluster:
+        site = site_on(cluster, "lease=600", retries=0, processes=1)
+        sent = site.app.send("send_when_told", [(0, False), (1, True)])
+        sent += site.app.send("send_from_task", [(2,)]) if has_async_jobs(site) else []
+        with site.worker():
+            until(lambda: len(site.lines("started")) == len(sent), "the jobs")
+            cluster.kill(1)
+            cluster.kill(2)
+            site.touch("go")
+            holds_for(20, lambda: "0" not in site.lines("done"))
+            cluster.restart(1)
+            site.until(acked=2 * len(sent), failed=0, dead=0)
+        assert site.app.results(sent) == [None] * len(sent)
+    children = [line for line in site.lines("done") if line != "held"]
+    assert sorted(children) == [str(number) for number in range(len(sent))]
+    assert len(site.lines("started")) == len(sent)
+
+
+@scenario()
+def test_a_worker_that_stops_takes_nothing_more_and_returns_the_unstarted(site_on, cluster):
+    site = site_on(cluster, "lease=600", processes=1, threads=1)
+    site.app.send("hold")
+    site.app.send("count", [(number,) for number in range(5)])
+    with site.worker() as worker:
+        until(lambda: site.lines("started"), "the long job")
+        worker.terminate()
+        site.until(leased=1, ready=5)
+        site.app.send("count", [(number,) for number in range(5, 10)])
+        holds_for(2, lambda: site.queue.stats()["ready"] == 10)
+        site.touch("go")
+        assert worker.wait(30) == 0
+    assert site.lines("done") == ["held"]
+    site.until(acked=1, leased=0, ready=10, failed=0)
+
+
+@scenario()
+def test_a_job_that_blocks_for_three_leases_runs_once_and_so_do_its_neighbours(site_on, cluster):
+    site = site_on(cluster, "lease=2", processes=1)
+    neighbours = [(number,) for number in range(4 * has_async_jobs(site))]
+    with site.worker():
+        site.app.send("neighbour", neighbours)
+        site.app.send("hold")
+        until(lambda: len(site.lines("neighbours")) == len(neighbours), "the neighbours")
+        until(lambda: site.lines("started"), "the job that blocks a thread")
+        blockers = 1 + len(site.app.send("block_loop", [()] * has_async_jobs(site)))
+        until(lambda: len(site.lines("started")) == blockers, "the job that blocks the loop")
+        with site.worker():  # It would take the jobs whose leases expire.
+            blocked_at = site.queue.stats()["longest"]
+            until(lambda: site.queue.stats()["longest"] > blocked_at + 7, "three leases")
+            site.touch("go")
+            site.until(acked=blockers + len(neighbours), leased=0, failed=0)
+    assert len(site.lines("started")) == blockers
+    assert len(site.lines("neighbours")) == len(neighbours)
+
+
+@scenario()
+def test_jobs_that_fail_while_the_cache_is_full_keep_their_count_and_back_off(site_on):
+    names = [str(number) for number in range(150)]
+    with new_cluster(1, env=SMALL_CACHES) as cluster:
+        site = site_on(cluster, "lease=10", retries=2, retry_delay_s=3, has_results=False)
+        site.app.send("fail", [(name, "x" * 200_000) for name in names])
+        with site.worker():
+            site.until(ready=0, leased=0, delayed=0)
+    times = defaultdict(list)
+    for name, time_s in map(str.split, site.lines("tries")):
+        times[name].append(float(time_s))
+    assert {name: len(tries) for name, tries in times.items()} == dict.fromkeys(names, 3)
+    assert min(late - early for one in times.values() for early, late in pairwise(one)) > 2.9
+
+
+def fill(cache):
+    for size in (100_000, 1_000):
+        with pytest.raises(coterie.Full):
+            for number in range(10_000):
+                cache.set(f"filler/{size}/{number}", bytes(size))
+
+
+@scenario()
+def test_a_job_whose_result_is_refused_waits_and_then_stays_as_a_dead_letter(site_on, framework):
+    with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
+        site = site_on(cluster, "lease=10", retries=0, processes=1)
+        sent = site.app.send("large", [(500_000,)])
+        results = client.cache(f"{site.namespace}.{framework.RESULTS}")
+        fill(results)
+        with site.worker():
+            until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
+            site.until(dead=1, acked=0)
+            results.delete_prefix("filler/")
+            assert site.queue.redrive() == 1
+            site.until(acked=1)
+        assert site.app.results(sent) == ["x" * 500_000]
+
+
+@scenario(
+    celery="its publish retry policy decides the wait, which test_celery_full_queue.py checks",
+    django="django.tasks has no pipelines",
+)
+@pytest.mark.parametrize("gets_room", [True, False])
+def test_a_job_whose_next_step_is_refused_waits_and_then_stays(site_on, cluster, client, gets_room):
+    site = site_on(cluster, processes=1)
+    later = client.queue(f"{site.namespace}.later")
+    later.configure(max_length=1)
+    later.put(b"older")
+    site.touch("go")
+    site.app.send_two_steps("hold", "later")
+    with site.worker():
+        until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
+        if not gets_room:
+            site.until(dead=1)
+        later.purge()
+        assert site.queue.redrive() == (not gets_room)
+        site.until(acked=1)
+    assert later.qsize() == 1
+
+
+@scenario(
+    taskiq="taskiq-pipelines waits for each member's result, and counts nothing",
+    django="django.tasks has no groups",
+)
+def test_a_member_of_a_group_that_runs_twice_counts_once(site_on, cluster, tmp_path):
+    site = site_on(cluster, processes=1)
+    site.touch("no-acks")
+    site.app.send_group([("count", 0), ("count", 1), ("hold",)], callback=("count", 9))
+    with site.worker():
+        until(lambda: len(site.lines("unacked")) == 2, "two members that have counted")
+    (tmp_path / "no-acks").unlink()
+    with site.worker():
+        site.until(acked=2)
+        assert site.queue.stats()["put"] == 3, "the callback was sent early"
+        site.touch("go")
+        site.until(acked=4)
+    assert sorted(site.lines("done")) == ["0", "0", "1", "1", "9", "held"]
+
+
+@scenario()
+def test_priorities_and_times_mean_what_they_do_on_other_brokers(site_on, framework, cluster):
+    site = site_on(cluster, processes=1, threads=1)
+    send, options_for = site.app.send, framework.options_for
+    send("count", [(1,)] * 30, **options_for(priority=1))
+    send("count", [(9,)] * 2, **options_for(priority=9))
+    send("count", [(-1,)] * 20, **options_for(delay_s=3_600))
+    send("count", [(-1,)] * 20, **options_for(due_at=time.time() + 3_600))
+    send("count", [(-1,)], **options_for(delay_s=2 * 366 * 86_400))
+    with site.worker():
+        site.until(acked=32, delayed=41, leased=0)
+        assert site.lines("done") == ["9"] * 2 + ["1"] * 30
+        due_at = time.time() + 1
+        assert site.app.results(send("count", [(5,)], **options_for(due_at=due_at))) == [5]
+        assert time.time() > due_at
+
+
+@scenario()
+def test_a_value_that_redis_ignores_fails_no_send(site_on, framework, cluster):
+    site = site_on(cluster, processes=1)
+    sent = [site.app.send("count", [(1,)], **options)[0] for options in framework.ODD_OPTIONS]
+    with site.worker():
+        assert site.app.results(sent) == [1] * len(sent)
+
+
+def operations_of(cluster):
+    """The clients' operations that the nodes have received."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    pages = [opener.open(f"{url}/metrics?format=prometheus").read() for url in cluster.http]
+    lines = [line.split() for page in pages for line in page.decode().splitlines()]
+    return sum(float(one[-1]) for one in lines if one[0].startswith("coterie_operations_total"))
+
+
+@scenario()
+def test_eight_idle_processes_on_ten_queues_ask_little_of_the_nodes(site_on):
+    """An operation costs an idle node up to 0.5 ms, so 50 a second are under 3 % of a core."""
+
+    def operations_per_second():
+        before = operations_of(cluster)
+        holds_for(5, lambda: not site.lines("done"))
+        return (operations_of(cluster) - before) / 5
+
+    with new_cluster(3) as cluster:
+        site = site_on(cluster, "lease=10", processes=8, queues=10, threads=2)
+        with site.worker():
+            until(lambda: site.queue.stats()["workers"] >= 8, "all workers", 120)
+            until(lambda: operations_per_second() < 50, "idle workers", 30)
+            assert site.app.results(site.app.send("count", [(1,)])) == [1]
+
+
+@scenario()
+def test_a_second_broker_connects_anew(framework, monkeypatch):
+    for _ in range(2):
+        with new_cluster(1) as cluster, cluster.client() as client:
+            monkeypatch.setenv("COTERIE_ENDPOINTS", ",".join(cluster.endpoints))
+            app = framework.App(Options("coterie:///shop"))
+            app.send("count", [(1,)])
+            app.close()
+            assert client.queue(f"shop.{framework.QUEUE}").qsize() == 1

@@ -1,0 +1,1 @@
+"""One application for each task framework, with the interface of `worker_sites.py`."""
