@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
-from ...errors import TRANSIENT_ERRORS, TooLarge
+from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from ..large_values import check_size
 from ..workers.waiting import ROOM_WAIT_S, Patience
 from .cluster import cluster_at, stored_name
@@ -27,7 +27,7 @@ from .options import require_encryption
 from .results import parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping, in_worker
+from .retries import Retries, WorkerStopping, in_worker, logger
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
@@ -251,9 +251,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         store = partial(self._store_state, *arguments)
         if self._custom_set:
             store = partial(self._retries.call, partial(super()._store_result, *arguments))
-        # A worker's main process stores failures too, and must not block.
-        is_finished = state == states.SUCCESS and request is not None and in_worker()
-        Patience(room_s=ROOM_WAIT_S if is_finished else 0).call(store)
+        if request is None or not in_worker():
+            store()
+        elif state == states.SUCCESS:
+            Patience(room_s=ROOM_WAIT_S).call(store)
+        else:
+            try:  # A worker's main process stores failures too, so this must not wait.
+                store()
+            except Full as error:  # Celery would then never settle the message.
+                logger.error("The state %s of task %s is not stored: %s", state, task_id, error)
         if state in states.READY_STATES:
             task_name = getattr(request, "task", None)
             self._cluster.announcements.announce(self._topic(task_id), task_name)
