@@ -22,9 +22,11 @@ from ...cache.keys import key as stored_key
 WRITES_MAX = 64
 """How many of its latest writes a counter remembers."""
 BATCH_MAX = WRITES_MAX // 4
-SPREAD_MIN_S, SPREAD_MAX_S = 0.002, 2.0
-SPREAD_GROWTH, SPREAD_DECAY = 2.5, 0.7
-"""After a collision, and after a success. They balance when about one attempt in four collides."""
+SPREAD_ATTEMPTS = 8
+"""After a collision, attempts are spread over at least the time that so many take."""
+SPREAD_MAX_S = 2.0
+SPREAD_GROWTH, SPREAD_DECAY = 3.0, 0.75
+"""After a collision, and after a success. They balance when one attempt in five collides."""
 
 
 @dataclass(eq=False)
@@ -69,13 +71,15 @@ class Counter:
     def _attempt(self) -> None:
         time.sleep(max(0.0, self._next_at - time.monotonic()))
         batch = [one for one in list(self._waiting) if one.outcome is None][:BATCH_MAX]
+        began = time.monotonic()
         outcomes: list[bool | Exception] | None
         try:
             outcomes = self._write(batch)
         except Exception as error:  # Or each thread would wait for a timeout of its own.
             outcomes = [error] * len(batch)
         if outcomes is None:
-            self._spread_s = min(max(SPREAD_GROWTH * self._spread_s, SPREAD_MIN_S), SPREAD_MAX_S)
+            least_s = SPREAD_ATTEMPTS * (time.monotonic() - began)
+            self._spread_s = min(max(SPREAD_GROWTH * self._spread_s, least_s), SPREAD_MAX_S)
         else:
             self._spread_s *= SPREAD_DECAY
             for update, outcome in zip(batch, outcomes, strict=True):
