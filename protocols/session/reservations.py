@@ -51,6 +51,8 @@ class Reservations:
         self.room_bytes = 0
         self.unreserved_bytes = 0
         """What each client may have in flight without a reservation. 0 means any amount."""
+        self.waits = 0
+        """A counter."""
         self._reservations: OrderedDict[ClientId, _Reservation] = OrderedDict()
         """Ordered by expiry."""
         self._modest, self._large, self._slow = self._lines = _Line(1), _Line(1), _Line(0.5)
@@ -78,6 +80,7 @@ class Reservations:
                 self._grant(present, line)
             elif request.wanted:
                 line.waiting[client] = None
+                self.waits += 1
         present.expires_at = now + RESERVATION_S
         self._reservations.move_to_end(client)
         return present.granted

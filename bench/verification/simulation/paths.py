@@ -180,7 +180,7 @@ class NodePaths:
         sessions: Any = engine._plugins["session"]
         if sessions.reservations.reserved_bytes:
             yield "request_reserved"
-        if sessions.reservations.has_waiters:
+        if sessions.reservations.waits:
             yield "reservation_waited"
         if any(request.operations[0].linger_us for request in sessions._keepalives._held):
             yield "quiet_renewal"

@@ -44,7 +44,7 @@ def draw_shares(source: random.Random) -> NodeShares:
     if source.random() >= SMALL_SHARE:
         return NodeShares()
     return NodeShares(
-        request_bytes=source.choice((500, 5_000, 100_000)),
+        request_bytes=source.choice((60, 500, 100_000)),
         unreserved_bytes=source.choice((30, 200, 2_000)),
         log_bytes=source.choice((3_000, 100_000)),
     )
