@@ -331,7 +331,7 @@ class Replica:
             if hook(machine, MachineHooks.may_unload)() and machine.size()
         ]
 
-    def hand_over(self, empty: Replica) -> None:
+    def swap_unloadable(self, empty: Replica) -> None:
         """Swap the `unloadable` machines for those of an empty replica."""
         names = self.unloadable()
         for name in names:

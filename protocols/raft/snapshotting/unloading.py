@@ -116,7 +116,7 @@ class Unloader:
         self.freed_bytes[group.group] = old.memory_bytes()
         empty = self._replicas.make(group.group)
         if group.group == CONTROL:
-            old.hand_over(empty)
+            old.swap_unloadable(empty)
             group.unload(old)
             self._released.append(empty.release())
         else:
