@@ -275,8 +275,9 @@ class AsyncMessage(BaseMessage):
         Raises `StaleLease` if it was already redelivered. After `Indeterminate` it may still be
         redelivered: delivery is at least once.
 
-        Without `wait`, the ack is sent but may be unconfirmed, as a consumer's is. A crash can then
-        redeliver the message. A failure goes to the hook that gets a handler's errors.
+        Without `wait`, the ack is sent within 5 ms, and is unconfirmed as a consumer's is. A crash
+        or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
+        a handler's errors.
         """
         await (self._settle(ACK) if wait else self._ack_in_background())
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import multiprocessing
 import os
 import signal
 import threading
@@ -75,6 +76,23 @@ def large(size=2**20):
     return "x" * size
 
 
+def succeed_once():
+    hold()
+    Path("succeeded").touch(exist_ok=False)
+    return "first"
+
+
+def terminate_child():
+    fork = multiprocessing.get_context("fork")
+    started = fork.Event()
+    child = fork.Process(target=lambda: (started.set(), threading.Event().wait()))
+    child.start()
+    started.wait()
+    child.terminate()
+    child.join(10)
+    return child.exitcode
+
+
 def crash():
     note("tries", os.getpid())
     os.kill(os.getpid(), signal.SIGKILL)
@@ -108,5 +126,5 @@ async def neighbour(number):
     await asyncio.to_thread(wait_for_go)
 
 
-JOBS = (hold, count, fail, large, crash, send_when_told)
+JOBS = (hold, count, fail, large, crash, send_when_told, succeed_once, terminate_child)
 ASYNC_JOBS = (send_from_task, block_loop, neighbour, sleep)

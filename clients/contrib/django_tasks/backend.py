@@ -17,6 +17,7 @@ from django.utils import timezone  # type: ignore[import-untyped]
 from django.utils.json import normalize_json  # type: ignore[import-untyped]
 
 from ...cache.keys import key
+from ...errors import Full
 from ..workers.jobs import COPY_TTL_S, DELAY_MAX_S, Put
 from ..workers.site import site_at
 from ..workers.waiting import Patience
@@ -24,6 +25,8 @@ from .records import Record, Task, TaskResult
 
 NUMBERS = {"RESULT_TTL": 86_400, "RETRIES": 0, "RETRY_DELAY": 1, "TIME_LIMIT": 0}
 """The defaults of the options besides `URL`. Times are in seconds."""
+RESERVE_BYTES = 512
+"""A waiting task keeps room for a small result, so that a backlog that fills the cache can run."""
 
 
 def seconds_until_due(record: Record) -> float:
@@ -70,19 +73,44 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             times={"enqueued_at": timezone.now().isoformat()},
         )
         result = record.to_result(self.alias)
+        record.reserved_bytes = len(record.encode()) + RESERVE_BYTES
         put = Put.of(record.encode(), seconds_until_due(record), record.priority)
-        self.store(record, self.patience)  # First, or it could replace what a worker has stored.
-        self.patience.call(put.to(self.site.queue(task.queue_name), self.patience.outage))
+        self.store(record, self.patience, is_new=True)
+        try:
+            self.patience.call(put.to(self.site.queue(task.queue_name), self.patience.outage))
+        except Full:
+            self.patience.call(lambda: self.results.delete(key(record.id)))
+            raise
         task_enqueued.send(type(self), task_result=result)
         return result
 
-    def store(self, record: Record, patience: Patience, delay_s: float = 0) -> None:
+    def store(
+        self, record: Record, patience: Patience, delay_s: float = 0, *, is_new: bool = False
+    ) -> None:
         """Store a task's record. That of an unfinished task outlasts a long backlog."""
-        ttl_s = self.numbers["RESULT_TTL"]
+        if not self.supports_get_result:
+            return
+        data, ttl_s = record.encode(), self.numbers["RESULT_TTL"]
         if record.status in ("READY", "RUNNING"):
+            data = data.ljust(record.reserved_bytes)
             ttl_s += min(delay_s + seconds_until_due(record), 7 * DELAY_MAX_S) + COPY_TTL_S
-        if self.supports_get_result:
-            patience.call(lambda: self.results.set(key(record.id), record.encode(), ttl=ttl_s))
+        if is_new or record.status == "SUCCESSFUL":
+            patience.call(lambda: self.results.set(key(record.id), data, ttl=ttl_s))
+        else:
+            patience.call(lambda: self._replace(record, data, ttl_s))
+
+    def _replace(self, record: Record, data: bytes, ttl_s: float) -> None:
+        """Store a state, unless this worker was paused and another has finished the task."""
+        while True:
+            try:
+                old, version, _ = self.results.get_with_meta(key(record.id))
+                status = Record.decode(old).status
+            except KeyError:
+                status, version = "", 0
+            if status == "SUCCESSFUL" or (status == "FAILED" and record.status == "READY"):
+                return
+            if self.results.cas(key(record.id), data, version, ttl_s):
+                return
 
     def find(self, result_id: str) -> Record | None:
         data = self.patience.call(lambda: self.results.get(key(str(result_id))))

@@ -60,6 +60,8 @@ class Record:
     errors: list[tuple[str, str]] = field(default_factory=list)
     worker_ids: list[str] = field(default_factory=list)
     value: Any = None
+    reserved_bytes: int = 0
+    """The least size in the cache while the task is unfinished."""
 
     @classmethod
     def decode(cls, data: bytes) -> Record:
@@ -68,7 +70,12 @@ class Record:
         return cls(**{name: value for name, value in json.loads(data).items() if name in known})
 
     def encode(self) -> bytes:
-        return json.dumps(vars(self)).encode()
+        return json.dumps(vars(self), ensure_ascii=False).encode(errors="surrogatepass")
+
+    def drop_tracebacks(self, kept: int = 0) -> None:
+        """Keep only the latest errors' tracebacks."""
+        end = max(len(self.errors) - kept, 0)
+        self.errors[:end] = [(path, "") for path, _ in self.errors[:end]]
 
     def to_result(self, backend: str) -> TaskResult:
         """Raises ImportError if this process lacks the task."""

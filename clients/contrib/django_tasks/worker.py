@@ -17,15 +17,16 @@ from django.tasks.signals import task_finished, task_started  # type: ignore[imp
 from django.utils import timezone  # type: ignore[import-untyped]
 from django.utils.json import normalize_json  # type: ignore[import-untyped]
 
-from ...errors import CoterieError, Full, TooLarge
+from ...errors import Full, TooLarge
 from ...queues.message import Message
-from ..workers.jobs import TEXT_CHARACTERS, Job, Put, Source, describe
+from ..workers.jobs import Job, Put, Source, describe
 from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, in_thread, logger
 from .backend import CoterieBackend, seconds_until_due
 from .records import Record, TaskResult
 
-ERRORS_MAX = 10
-"""Only so many of a task's errors keep their traceback, so that its record stays within 1 MiB."""
+TRACEBACKS_MAX = 10
+TRACEBACK_CHARACTERS = 10_000
+RECORD_BYTES_MAX = 1 << 20
 RETRY_DELAY_MAX_S = 3_600
 CANCEL_S = 1.0
 """How long an async task may take to end after its time limit."""
@@ -62,7 +63,10 @@ class Worker:
             job.retry(Put.of(job.body, delay_s, record.priority))
         else:
             record.worker_ids = (stored or record).worker_ids
-            self._attempt(job, record)
+            try:
+                self._attempt(job, record)
+            finally:
+                db.close_old_connections()  # Those of the signals' receivers.
 
     def _attempt(self, job: Job, record: Record) -> None:
         """Run the task and settle its job. Django's signals come inside the `except` blocks."""
@@ -111,11 +115,13 @@ class Worker:
         raise TimeoutError(f"the task ran for longer than its time limit of {limit_s:g} s")
 
     def _fail(self, job: Job, record: Record, error: BaseException, may_retry: bool) -> None:
-        text = "".join(traceback.format_exception(error))[-TEXT_CHARACTERS:]
+        text = "".join(traceback.format_exception(error))[-TRACEBACK_CHARACTERS:]
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         record.value = None
         record.errors.append((path, text))
-        record.errors[:-ERRORS_MAX] = [(one, "") for one, _ in record.errors[:-ERRORS_MAX]]
+        record.drop_tracebacks(kept=TRACEBACKS_MAX)
+        if len(record.encode()) > RECORD_BYTES_MAX:
+            record.drop_tracebacks()
         if may_retry:
             record.status = "READY"
             doublings = min(len(record.errors) - 1, 30)
@@ -127,8 +133,12 @@ class Worker:
             job.retry(Put.of(record.encode(), delay_s, record.priority), describe(error))
             return
         try:
-            self._finish(record, "FAILED", 0 if isinstance(error, Full) else ROOM_WAIT_S)
-        except (CoterieError, ImportError):
+            try:
+                self._finish(record, "FAILED", room_s=0)
+            except Full:
+                record.drop_tracebacks()
+                self._finish(record, "FAILED", room_s=0)
+        except Exception:  # The cache is full, or the task cannot be imported.
             logger.error("Task %s has failed", record.id, exc_info=error)
         job.reject(describe(error))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import os
 import secrets
 from collections.abc import Callable
 from typing import Any
@@ -79,7 +80,8 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
 
     def __init__(self, url: str = "coterie://") -> None:
         self.cache = site_at(url).cache("dramatiq.limits", codec="msgpack")
-        self._counter = functools.lru_cache(COUNTERS_MAX)(functools.partial(Counter, self.cache))
+        # By process too, because a forked child must not wait for its parent's threads.
+        self._counter = functools.lru_cache(COUNTERS_MAX)(lambda key, _: Counter(self.cache, key))
 
     def add(self, key: str, value: int, ttl: int) -> bool:
         return self._update(key, ttl, lambda old: value if old is None else None)
@@ -139,4 +141,4 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         member: bytes | None = None,
     ) -> bool:
         update = Update(change, ttl_ms / 1000, member or secrets.token_bytes(8), bool(member))
-        return call(lambda: self._counter(key).apply(update))
+        return call(lambda: self._counter(key, os.getpid()).apply(update))

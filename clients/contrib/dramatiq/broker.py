@@ -19,6 +19,8 @@ from .cluster import call, current, finishing, in_worker, running, this_thread
 from .consumer import IDENTITY, Consumer, Delivery, number_of, seconds_until_due
 
 COPIES = "dramatiq.retries"
+JOIN_S = 1.0
+"""A queue's `join` reports an outage only when it times out."""
 
 
 class CoterieBroker(dramatiq.Broker):
@@ -135,9 +137,15 @@ class CoterieBroker(dramatiq.Broker):
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
         """Wait until no message is ready, delayed or running. Raises `QueueJoinTimeout`."""
-        timeout_s = None if timeout is None else max(timeout, 0) / 1000
-        call(self.queue(queue_name).stats)  # A join would wait out an outage.
-        try:
-            call(lambda: self.queue(queue_name).join(timeout_s))
-        except Timeout:
-            raise QueueJoinTimeout(queue_name) from None  # type: ignore[no-untyped-call]
+        deadline = math.inf if timeout is None else time.monotonic() + timeout / 1000
+
+        def join_briefly() -> None:
+            left_s = max(deadline - time.monotonic(), 0)
+            self.queue(queue_name).join(min(left_s, JOIN_S))
+
+        while True:
+            try:
+                return call(join_briefly)
+            except Timeout:
+                if time.monotonic() >= deadline:
+                    raise QueueJoinTimeout(queue_name) from None  # type: ignore[no-untyped-call]

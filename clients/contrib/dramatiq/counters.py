@@ -10,6 +10,7 @@ Each update is a read and a `cas`. Workers that finish together would mostly spo
 
 from __future__ import annotations
 
+import contextlib
 import random
 import threading
 import time
@@ -79,7 +80,9 @@ class Counter:
             outcomes = [error] * len(batch)
         if outcomes is None:
             least_s = SPREAD_ATTEMPTS * (time.monotonic() - began)
-            self._spread_s = min(max(SPREAD_GROWTH * self._spread_s, least_s), SPREAD_MAX_S)
+            # A limiter stays busy, so a process that kept yielding would never get its turn.
+            growth = SPREAD_GROWTH if any(update.is_member for update in batch) else 0
+            self._spread_s = min(max(growth * self._spread_s, least_s), SPREAD_MAX_S)
         else:
             self._spread_s *= SPREAD_DECAY
             for update, outcome in zip(batch, outcomes, strict=True):
@@ -107,12 +110,19 @@ class Counter:
                 update.needs_mark = update.is_member and new > WRITES_MAX
             outcomes.append(is_applied or new is not None)
         if not added:
+            self._ensure_expiry(name, ttl_s)
             return outcomes
         dropped = map(self._mark, (added + writes)[WRITES_MAX:] if members else ())
         if unmarked := [mark for mark in dropped if mark not in marks]:
             self._cache.set_many(dict.fromkeys(unmarked, (0, ())), ttl=ttl_s)
         stored = count, (added + writes)[:WRITES_MAX]
         return outcomes if self._cache.cas(name, stored, version, ttl_s) else None
+
+    def _ensure_expiry(self, name: str, ttl_s: float) -> None:
+        """A worker of 0.7 sets the expiry after its `cas`, and may have died in between."""
+        with contextlib.suppress(KeyError):
+            if self._cache.ttl(name) is None:
+                self._cache.touch(name, ttl_s)
 
     def _mark(self, write: bytes) -> str:
         return stored_key("counted", self._key, write.hex())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import math
 from collections.abc import AsyncGenerator
@@ -11,7 +12,8 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from ...errors import CoterieError
 from ..workers.jobs import Put, describe
-from ..workers.waiting import ROOM_WAIT_S, Patience, logger
+from ..workers.site import Site
+from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread, logger
 from .cluster import Cluster
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .listener import Listener
@@ -37,18 +39,28 @@ class CoterieBroker(AsyncBroker):
         self.queue_name = queue_name
         self._url = url
         self._cluster = Cluster(url)
+        self._site: Site | None = None
+        """Holds the leases, from the first `listen` until `shutdown`."""
         self._listeners: list[Listener] = []
         self._watcher = Watcher()
         self._watcher.set_broker(self)
 
     async def shutdown(self) -> None:
-        worker_brokers.discard(self)
         try:
-            while self._listeners:
-                await self._listeners.pop().close()
+            # A sync task may start and shut down the broker around its own sends.
+            if not any(listener.runs_elsewhere() for listener in self._listeners):
+                await self._end_listeners()
             await super().shutdown()
         finally:
             await self._cluster.close()
+
+    async def _end_listeners(self) -> None:
+        worker_brokers.discard(self)
+        while self._listeners:
+            await asyncio.wrap_future(in_thread(self._listeners.pop().intake.close))
+        if (site := self._site) is not None:
+            self._site = None
+            await asyncio.wrap_future(in_thread(site.client.close))
 
     async def kick(self, message: BrokerMessage) -> None:
         labels = message.labels
@@ -85,7 +97,9 @@ class CoterieBroker(AsyncBroker):
             self.middlewares.insert(0, self._watcher)
         if self.is_worker_process:
             worker_brokers.add(self)
-        listener = await Listener.open(self._url, self.queue_name)
+        self._site = self._site or Site(self._url)
+        listener = await Listener.open(self._site, self.queue_name)
+        self._listeners = [one for one in self._listeners if not one.intake.is_finished()]
         self._listeners.append(listener)
         try:
             while job := await listener.take():

@@ -23,27 +23,24 @@ ACK_DELAY_S = 0.02
 
 
 class Listener:
-    """The jobs of one queue, for one caller at a time. It has a client of its own."""
+    """The jobs of one queue, for one caller at a time."""
 
-    def __init__(self, site: Site, source: Source) -> None:
-        self.source = source
+    def __init__(self, source: Source) -> None:
         self.intake = Intake(source)
-        self._site = site
+        self._loop = asyncio.get_running_loop()
         self._taken = 0
         self._received_at = 0.0
         self._finished: list[Job] = []
         self._mutex = threading.Lock()
 
     @classmethod
-    async def open(cls, url: str, name: str) -> Listener:
-        site = Site(url)
-
+    async def open(cls, site: Site, name: str) -> Listener:
         async def configure() -> Source:
             label = site.url.prefix + name
             making = in_thread(lambda: Source(site, name, "taskiq.retries", label))
             return await asyncio.wrap_future(making)
 
-        return cls(site, await WORKER.call_async(configure))
+        return cls(await WORKER.call_async(configure))
 
     async def take(self) -> Job | None:
         """Wait for the next job. Return None once the listener has stopped."""
@@ -74,6 +71,6 @@ class Listener:
         for job in jobs:
             job.ack()
 
-    async def close(self) -> None:
-        await asyncio.wrap_future(in_thread(self.intake.close))
-        await asyncio.wrap_future(in_thread(self._site.client.close))
+    def runs_elsewhere(self) -> bool:
+        """Whether it is in use on another loop than the caller's."""
+        return self._loop.is_running() and self._loop is not asyncio.get_running_loop()

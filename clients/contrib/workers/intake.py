@@ -78,6 +78,9 @@ class Intake:
         future.add_done_callback(self._background.pop)
         return future
 
+    def is_finished(self) -> bool:
+        return self.is_stopped and not self._background
+
     def stop(self) -> None:
         """Receive nothing more, and give back the buffer. It does not wait."""
         self.is_stopped = True

@@ -75,5 +75,8 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
         except BaseException as error:
             future.set_exception(error)
 
-    threading.Thread(target=run, name="coterie-worker", daemon=True).start()
+    try:
+        threading.Thread(target=run, name="coterie-worker", daemon=True).start()
+    except RuntimeError:  # From Python 3.12, none starts in an `atexit` handler.
+        run()
     return future

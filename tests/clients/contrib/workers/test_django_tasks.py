@@ -2,10 +2,13 @@
 
 import asyncio
 import re
+import signal
 import subprocess
 import sys
 
 import pytest
+
+import coterie
 
 from support.clusters import new_cluster
 from support.processes import clean_environment, until
@@ -103,6 +106,47 @@ def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_
         assert site.app.results(site.app.send("hold", [()] * 2)) == ["TimeoutError"] * 2
         assert worker.wait(30) == 1
     assert "beyond their time limit" in site.lines("log")[-1]
+
+
+def test_a_backlog_that_has_filled_the_cache_runs(site_on):
+    with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}) as cluster:
+        site = site_on(cluster, processes=1, retries=0)
+        failing, sent = site.app.send("fail"), []
+        with pytest.raises(coterie.Full):
+            while len(sent) < 10_000:
+                sent += site.app.send("count", [(1,)])
+        with site.worker():
+            assert site.app.results(failing + sent) == ["ValueError"] + [1] * len(sent)
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_worker_that_was_paused_replaces_no_success(site_on, cluster, retries):
+    site = site_on(cluster, "lease=1", processes=1, retries=retries)
+    (result,) = site.app.send("succeed_once")
+    with site.worker() as paused:
+        until(lambda: site.lines("started"), "the first run")
+        paused.send_signal(signal.SIGSTOP)
+        site.touch("go")
+        with site.worker():
+            assert site.app.results([result]) == ["first"]
+        paused.send_signal(signal.SIGCONT)
+        until(lambda: "was not settled" in "".join(site.lines("log")), "the late failure")
+    result.refresh()
+    assert result.return_value == "first"
+
+
+def test_a_task_with_arguments_near_the_limit_ends_as_failed(site_on, cluster):
+    site = site_on(cluster, processes=1, retries=1)
+    sent = site.app.send("fail", [("", "x" * (2**20 - 1_000))])
+    with site.worker():
+        assert site.app.results(sent) == ["ValueError"]
+    assert sent[0].attempts == 2
+
+
+def test_a_tasks_child_process_can_be_terminated(site_on, cluster):
+    site = site_on(cluster, processes=1)
+    with site.worker():
+        assert site.app.results(site.app.send("terminate_child")) == [-signal.SIGTERM]
 
 
 @pytest.mark.parametrize(

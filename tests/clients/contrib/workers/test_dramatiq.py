@@ -1,6 +1,7 @@
 """What the Dramatiq adapter does beyond Dramatiq's own tests, which `.ci/dramatiq` runs."""
 
 import json
+import os
 import threading
 import time
 import uuid
@@ -19,11 +20,14 @@ from coterie.clients.contrib.dramatiq import (
     CoterieBroker,
     CoterieRateLimiterBackend,
     CoterieResultBackend,
+    counters,
 )
 from coterie.clients.contrib.dramatiq import cluster as adapter
 from coterie.clients.contrib.dramatiq.cluster import this_thread
 
+from support.clusters import new_cluster
 from support.processes import until
+from support.worker_sites import url_of
 
 
 @pytest.fixture
@@ -357,3 +361,47 @@ def test_brokers_share_a_client_until_one_is_closed(url):
     assert first.client is second.client is not CoterieBroker(url).client
     second.enqueue(dramatiq.Message("default", "a", (), {}, {}))
     assert first.queue("default").qsize() == 1
+
+
+def test_a_limiters_collisions_do_not_add_up_to_a_long_wait(url, monkeypatch):
+    backend, pauses = CoterieRateLimiterBackend(url), []
+    cas = coterie.Cache.cas
+    clock = SimpleNamespace(monotonic=lambda: len(pauses) / 1e3, sleep=pauses.append)
+    monkeypatch.setattr(counters, "time", clock)
+    monkeypatch.setattr(coterie.Cache, "cas", lambda *all: len(pauses) > 20 and cas(*all))
+    monkeypatch.setattr(counters, "SPREAD_ATTEMPTS", 0)
+    backend._counter("limit", os.getpid())._spread_s = 0.01
+    assert backend.incr("limit", 1, 1, 600_000)
+    assert len(pauses) > 20 and sum(pauses) < 0.1
+
+
+def test_a_counter_that_an_older_worker_left_without_an_expiry_gets_one(url):
+    backend = CoterieRateLimiterBackend(url)
+    backend.cache.set(coterie.key("mutex"), (1, []))
+    assert not backend.incr("mutex", 1, 1, 600_000)
+    assert backend.cache.ttl(coterie.key("mutex")) is not None
+
+
+def test_a_worker_stops_when_no_thread_can_start(broker, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    dramatiq.actor(lambda: None, actor_name="a", broker=broker).send()
+    consumer = broker.consume("default", timeout=5_000)
+    until(lambda: next(consumer), "the message")
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        consumer.stop()
+        consumer.close()
+    assert broker.queue("default").qsize() == 1
+
+
+def test_a_join_reports_an_outage_that_begins_while_it_waits():
+    with new_cluster(1) as cluster, ThreadPoolExecutor(1) as pool:
+        broker = CoterieBroker(url_of(cluster))
+        broker.queue("default").put(b"job")
+        joining = pool.submit(broker.join, "default")
+        with pytest.raises(TimeoutError):
+            joining.result(1.5)
+        cluster.kill(0)
+        assert isinstance(joining.exception(30), ConnectionFailed)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import uuid
 from datetime import UTC, datetime
 
@@ -329,3 +330,37 @@ def test_a_refused_requeue_is_not_held_with_manual_acks(broker, queue):
 
     asyncio.run(main())
     assert queue.retrying()[0].failure.type == "Full"
+
+
+def test_a_sync_task_that_shuts_the_broker_down_stops_no_worker(broker, queue):
+    child = broker.register_task(lambda: "child", "child")
+
+    async def send():
+        await broker.startup()
+        await child.kiq()
+        await broker.shutdown()
+
+    parent = broker.register_task(lambda: asyncio.run(send()), "parent")
+
+    async def main():
+        async with working(broker):
+            await parent.kiq()
+            await eventually(lambda: queue.stats()["acked"] == 2, "both tasks")
+
+    asyncio.run(main())
+    assert queue.stats()["redelivered"] == 0
+
+
+def test_a_brokers_listeners_share_a_client(broker):
+    task = broker.register_task(lambda: None, "task")
+
+    async def main():
+        for _ in range(10):
+            await task.kiq()
+            async with contextlib.aclosing(broker.listen()) as messages:
+                await (await anext(messages)).ack()
+        assert len(os.listdir("/dev/fd")) < descriptors + 80
+        await broker.shutdown()
+
+    descriptors = len(os.listdir("/dev/fd"))
+    asyncio.run(main())

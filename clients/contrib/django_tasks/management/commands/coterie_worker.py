@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from concurrent import futures
 from functools import partial
@@ -17,6 +18,11 @@ from ...backend import CoterieBackend
 from ...worker import Worker
 
 POLL_S = 0.2
+
+
+def _handle_signals(handler: Any) -> None:
+    signal.signal(signal.SIGTERM, handler)
+    signal.signal(signal.SIGINT, handler)
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -48,8 +54,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             WORKER.call(partial(Source, backend.site, one, "tasks.retries")) for one in names
         ]
         signals: list[int] = []
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda received, _: signals.append(received))
+        _handle_signals(lambda received, _: signals.append(received))
+        os.register_at_fork(after_in_child=partial(_handle_signals, signal.SIG_DFL))
         consumers = [
             source.queue.consume(partial(worker.handle, source), concurrency=threads)
             for source in sources
@@ -58,8 +64,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         ends = [in_thread(consumer.join) for consumer in consumers]
         while not (signals or worker.is_exhausted.is_set() or any(one.done() for one in ends)):
             futures.wait(ends, POLL_S)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once.
+        _handle_signals(signal.SIG_DFL)  # A second signal ends the process at once.
         for consumer in consumers:
             consumer.stop()
         for end in ends:
