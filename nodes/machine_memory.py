@@ -18,10 +18,13 @@ _LIMIT = re.compile(r"^(?:hierarchical_memory_limit )?(\d+)$", re.MULTILINE)
 _ESCAPE = re.compile(r"\\([0-7]{3})")
 
 
-def available_bytes(sharers: int = 1, root: Path = Path("/")) -> int:
-    """`sharers` processes divide the machine or container. A resource limit is for each of them."""
+def available_bytes(sharers: int = 1, root: Path = Path("/"), *, freed: int = 0) -> int:
+    """`sharers` processes divide the machine or container. A resource limit is for each of them.
+
+    `freed` bytes of data have been deleted. They may stay mapped, but new data can reuse them.
+    """
     shared = min([*_machine_sizes(root), *_cgroup_limits(root)])
-    return min([shared // sharers, *_resource_limits(root)])
+    return min([shared // sharers, *_resource_limits(root, freed)])
 
 
 def _machine_sizes(root: Path) -> Iterator[int]:
@@ -67,14 +70,17 @@ def _cgroup_mounts(root: Path) -> Iterator[tuple[int, str, str]]:
             yield 2 if system[0] == "cgroup2" else 1, top, place
 
 
-def _resource_limits(root: Path) -> Iterator[int]:
+def _resource_limits(root: Path, freed: int) -> Iterator[int]:
     """These also count what is mapped and not resident, such as the stacks of threads."""
     for kind, column in ((resource.RLIMIT_AS, 0), (resource.RLIMIT_DATA, 5)):
         limit = resource.getrlimit(kind)[0]
         if limit != resource.RLIM_INFINITY:
             pages = _read(root / "proc/self/statm").split()
             unused = max(0, int(pages[column]) - int(pages[1])) if pages else 0
-            yield limit - min(unused * resource.getpagesize(), limit // 4)
+            unused *= resource.getpagesize()
+            # The heap may have shrunk already, so an eighth stays for the stacks.
+            unusable = max(unused - freed, min(unused, limit // 8))
+            yield limit - min(unusable, limit // 4)
 
 
 def _read(path: Path) -> str:

@@ -133,9 +133,10 @@ class MemoryBudget:
         """Call it every few seconds: a container can be resized, and other memory changes."""
         is_local_cluster = self._node.parent_pipe is not None
         sharers = max(members, len(self._node.peers)) if is_local_cluster else 1
-        self.available = available_bytes(sharers)
         uses = self._uses()
-        self._uncounted = self._measure_uncounted(sum(uses) + self._incoming_bytes())
+        counted = sum(uses) + self._incoming_bytes()
+        self.available = available_bytes(sharers, freed=max(0, self._peak_counted - counted))
+        self._uncounted = self._measure_uncounted(counted)
         return self._divide(*uses)
 
     def on_turn(self, now: float, log_writes: int) -> None:

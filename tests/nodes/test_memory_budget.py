@@ -99,7 +99,7 @@ def test_queues_displace_volatile_values_but_leave_room_for_a_given_limit():
 
 
 def test_a_busy_node_divides_again_between_measurements(monkeypatch):
-    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: 512 * MIB)
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 512 * MIB)
     monkeypatch.setattr(memory_budget, "resident_bytes", int)
     queue, cache = Harness().plugin, MesiPlugin()
     cache.memory.measure_durable = int
@@ -123,7 +123,9 @@ def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     ],
 )
 def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
-    monkeypatch.setattr(memory_budget, "available_bytes", lambda sharers: 24 * GIB // sharers)
+    monkeypatch.setattr(
+        memory_budget, "available_bytes", lambda sharers, freed: 24 * GIB // sharers
+    )
     node = NodeConfiguration.from_options({}, **flags)
     queue = Harness(memory_bytes=node.queue_memory_bytes).plugin
     cache = MesiPlugin(memory_bytes=node.cache_memory_bytes)
@@ -141,7 +143,7 @@ def test_a_replay_gets_only_memory_that_the_data_leaves():
 
 
 def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkeypatch):
-    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: GIB)
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
     cache = MesiPlugin()
     budget = MemoryBudget(NodeConfiguration.from_options({}), [Harness().plugin, cache], str)
 
@@ -157,7 +159,7 @@ def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkey
 
 
 def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypatch):
-    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: GIB)
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
     monkeypatch.setattr(memory_budget, "resident_bytes", int)
     cache, incoming, followed = MesiPlugin(), [0], []
     cache.memory.measure_durable = int
@@ -176,3 +178,19 @@ def test_an_idle_node_reads_its_limits_less_often_until_it_has_work():
     assert due == [0, 10, 20]
     assert budget.take_update(24, activity=1)
     assert budget.take_update(26, activity=2)
+
+
+@pytest.mark.parametrize(
+    ("mapped_mib", "freed_mib", "available_mib"),
+    [(380, 0, 288), (380, 260, 336), (380, 240, 324), (120, 260, 344)],
+)
+def test_new_data_can_reuse_the_heap_of_deleted_data_under_a_resource_limit(
+    tmp_path, monkeypatch, mapped_mib, freed_mib, available_mib
+):
+    pages = MIB // resource.getpagesize()
+    write(tmp_path, {"proc/self/statm": f"0 {80 * pages} 0 0 0 {mapped_mib * pages}"})
+    limits = {resource.RLIMIT_DATA: 384 * MIB}
+    monkeypatch.setattr(
+        resource, "getrlimit", lambda kind: [limits.get(kind, resource.RLIM_INFINITY)]
+    )
+    assert available_bytes(root=tmp_path, freed=freed_mib * MIB) == available_mib * MIB
