@@ -277,6 +277,7 @@ def begin(scenario: Scenario) -> CacheHarness:
         harness.read("a")
         harness.run()
         harness.wire.append(request)
+        harness.readers["a"].cacher._answered.clear()  # A client of 0.7 answers each copy.
     return harness
 
 

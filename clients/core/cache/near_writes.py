@@ -117,7 +117,6 @@ class NearWrites:
         # An owned line saves whole commits, so it is worth an eviction sooner.
         cached = not busy or lru.admits(name, len(cacher.flights), gathers and not call.own)
         if cached and call.own:
-            self._follow_smallest_node()
             number, capacity = cacher.begin_write(name, now), cacher.lines.capacity()
             operation = WriteBack(*name, operation.value, operation.ttl_us, number, capacity)
         elif cached:
@@ -173,6 +172,8 @@ class NearWrites:
     def _on_written(self, call: WriteRequest, sent: Call) -> None:
         call.sent = None
         self.pacer.in_flight.discard(sent)
+        if type(sent.result) is Owned:  # Not before the write, when no node may have responded.
+            self._follow_smallest_node()
         self._end_write(call.name, sent)
         result = sent.result
         if type(result) is Owned:
