@@ -123,7 +123,7 @@ class Consumer(dramatiq.Consumer):
             logger.error("%r cannot be decoded: %s", job.message, reason)
             job.reject(f"DecodeError: {reason}")
             return None
-        if "eta" in message.options:  # Dramatiq would hold it until then, in place of other jobs.
+        if number_of(message, "eta"):  # Dramatiq would hold it until then, in place of other jobs.
             if (delay_s := seconds_until_due(message)) > 0:
                 job.retry(Put.of(job.body, delay_s, self._priority_of(message)))
                 return None
