@@ -71,6 +71,13 @@ def fail(name="", _ballast=""):
     raise ValueError("boom")
 
 
+def fail_once(value):
+    if not Path("failed").exists():
+        Path("failed").touch()
+        raise ValueError("boom" * 500)
+    return value
+
+
 def large(size=2**20):
     note("done", "large")
     return "x" * size
@@ -126,5 +133,5 @@ async def neighbour(number):
     await asyncio.to_thread(wait_for_go)
 
 
-JOBS = (hold, count, fail, large, crash, send_when_told, succeed_once, terminate_child)
+JOBS = (hold, count, fail, fail_once, large, crash, send_when_told, succeed_once, terminate_child)
 ASYNC_JOBS = (send_from_task, block_loop, neighbour, sleep)

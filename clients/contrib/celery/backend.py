@@ -326,10 +326,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if request.group and request.id:
             chord = self._chord(request.group)
             redelivered = (request.delivery_info or {}).get("redelivered")
-            if not stored and (redelivered or state != states.SUCCESS):
-                chord.cancel_additions(request)
             try:
+                if not stored and (redelivered or state != states.SUCCESS):
+                    chord.cancel_additions(request)
                 chord.part_returned(request, state, result)
+            except Full as error:
+                if state == states.SUCCESS or not in_worker():
+                    raise
+                # As for its state, so that Celery settles the message.
+                logger.error(
+                    "The chord of task %s does not learn of its end: %s", request.id, error
+                )
             except TooLarge as error:
                 raise EncodeError(f"{error}, or make the chord's body immutable") from error
 

@@ -133,11 +133,7 @@ class Worker:
             job.retry(Put.of(record.encode(), delay_s, record.priority), describe(error))
             return
         try:
-            try:
-                self._finish(record, "FAILED", room_s=0)
-            except Full:
-                record.drop_tracebacks()
-                self._finish(record, "FAILED", room_s=0)
+            self._finish(record, "FAILED", room_s=0)
         except Exception:  # The cache is full, or the task cannot be imported.
             logger.error("Task %s has failed", record.id, exc_info=error)
         job.reject(describe(error))
@@ -145,7 +141,11 @@ class Worker:
     def _finish(self, record: Record, status: str, room_s: float) -> None:
         record.status = status
         record.times["finished_at"] = timezone.now().isoformat()
-        self._backend.store(record, Patience(True, room_s))
+        try:
+            self._backend.store(record, WORKER)
+        except Full:
+            record.drop_tracebacks()
+            self._backend.store(record, Patience(True, room_s))
         result = record.to_result(self._backend.alias)
         task_finished.send_robust(type(self._backend), task_result=result)
 

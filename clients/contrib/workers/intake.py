@@ -73,7 +73,7 @@ class Intake:
 
     def in_background(self, settle: Callable[[], None]) -> Future[None]:
         """Run a settlement on a thread. `close` waits for it."""
-        future = in_thread(settle)
+        future = in_thread(settle, or_here=True)
         self._background[future] = None
         future.add_done_callback(self._background.pop)
         return future

@@ -64,8 +64,11 @@ class Patience(NamedTuple):
 WORKER = Patience(outage=True)
 
 
-def in_thread(function: Callable[[], T]) -> Future[T]:
-    """Run `function` on a new daemon thread. A pool's threads would delay an exit in an outage."""
+def in_thread(function: Callable[[], T], *, or_here: bool = False) -> Future[T]:
+    """Run `function` on a new daemon thread. A pool's threads would delay an exit in an outage.
+
+    With `or_here`, it runs on this thread if no other can start.
+    """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
@@ -78,5 +81,7 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
     try:
         threading.Thread(target=run, name="coterie-worker", daemon=True).start()
     except RuntimeError:  # From Python 3.12, none starts in an `atexit` handler.
+        if not or_here:
+            raise
         run()
     return future

@@ -9,7 +9,6 @@ import msgspec
 
 from ....protocols.coordination.store import ELECTION, SEMAPHORE, Key
 from ....protocols.coordination.table import CoordinationTable
-from ....protocols.plugin import CONTROL
 from ....protocols.users.rules import LOCK, Rights
 from .listing import Listing, select
 from .locks import CLAIMS_LISTED, LocalReplica
@@ -83,7 +82,7 @@ class CoordinationViews:
 
     @property
     def _table(self) -> CoordinationTable:
-        table = self._replica.engine.replicas[CONTROL].machines["coordination"]
+        table = self._replica.machine("coordination")
         assert isinstance(table, CoordinationTable)
         return table
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 from time import monotonic
-from typing import Literal
+from typing import Literal, cast
 
 import msgspec
 
@@ -18,6 +18,7 @@ from ....protocols.lock.inspection import wait_edges
 from ....protocols.lock.messages import ForceRelease, ForceReleased
 from ....protocols.lock.table import LockTable
 from ....protocols.plugin import CONTROL
+from ....protocols.raft.plugin import Raft
 from ....protocols.session.machine import SessionTable
 from ....protocols.users.rules import LOCK, READ, Rights
 from ...access.redaction import HIDDEN
@@ -119,9 +120,15 @@ class LocalReplica:
             raise Unavailable("this gateway runs without a node; ask a node's HTTP port")
         return self._engine
 
+    def machine(self, name: str) -> object:
+        """Return a table of group 0 that the node frees while it receives a snapshot."""
+        if cast(Raft, self.engine.log).groups[CONTROL].is_unloaded:
+            raise Unavailable("this node is catching up with group 0; retry, or ask another node")
+        return self.engine.replicas[CONTROL].machines[name]
+
     @property
     def locks(self) -> LockTable:
-        table = self.engine.replicas[CONTROL].machines["lock"]
+        table = self.machine("lock")
         assert isinstance(table, LockTable)
         return table
 

@@ -2,6 +2,8 @@
 
 import pytest
 
+import coterie
+from coterie.nodes.gateway.dashboard.locks import LocalReplica
 from coterie.protocols.lock.messages import AcquireAll
 from coterie.protocols.plugin import CONTROL
 from coterie.protocols.session.messages import OpenSession
@@ -66,3 +68,12 @@ def test_the_locks_come_back_if_the_next_leader_sends_entries(receiving):
     assert (snapshots.installed, snapshots.unloader.reloaded) == (0, 1)
     assert locks_of(cluster, behind) == locks_of(cluster, cluster.leader(CONTROL)) > 0
     cluster.assert_equal()
+
+
+def test_the_dashboard_shows_no_empty_table_as_the_clusters(receiving):
+    cluster, behind = receiving
+    replica = LocalReplica(cluster.engines[behind])
+    with pytest.raises(coterie.Unavailable, match="catching up"):
+        _ = replica.locks
+    cluster.run(1_000)
+    assert replica.locks.size() == locks_of(cluster, cluster.leader(CONTROL))

@@ -3,7 +3,8 @@
 import uuid
 
 import pytest
-from celery import Celery, chord, group
+from celery import Celery, chord, group, states
+from celery.app.task import Context
 from celery.app.trace import build_tracer
 from kombu import Exchange, Queue
 from kombu.utils import functional
@@ -111,3 +112,22 @@ def test_a_retry_skips_the_queues_that_had_room(cluster, monkeypatch, errors):
     site = Site(cluster, monkeypatch, task_queues=queues)
     site.mail(declare=queues, retry_policy={"retry_errors": errors}).delay()
     assert [site.queue(queue.name).qsize() for queue in queues] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("chord_id", [None, "chord"])
+def test_a_failure_that_finds_no_room_lets_the_worker_settle_its_task(
+    cluster, monkeypatch, caplog, chord_id
+):
+    def refuse(*_, **__):
+        raise coterie.Full("no memory")
+
+    backend = Site(cluster, monkeypatch).app.backend
+    request = Context(id="task", group=chord_id, chord=chord_id and {"task": "body"}, group_index=0)
+    for write in ("add", "set", "cas", "incr"):
+        monkeypatch.setattr(coterie.Cache, write, refuse)
+    with pytest.raises(coterie.Full):
+        backend.mark_as_failure("task", KeyError(), request=request)
+    monkeypatch.setattr(retries, "_stopping", bytes(1))  # as in a worker
+    backend.mark_as_failure("task", KeyError(), request=request)
+    assert backend.get_state("task") == states.PENDING
+    assert caplog.text.count("no memory") == (2 if chord_id else 1)

@@ -110,8 +110,8 @@ def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_
 
 def test_a_backlog_that_has_filled_the_cache_runs(site_on):
     with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}) as cluster:
-        site = site_on(cluster, processes=1, retries=0)
-        failing, sent = site.app.send("fail"), []
+        site = site_on(cluster, processes=1, retries=1)
+        failing, sent = site.app.send("fail"), site.app.send("fail_once", [(1,)])
         with pytest.raises(coterie.Full):
             while len(sent) < 10_000:
                 sent += site.app.send("count", [(1,)])

@@ -55,7 +55,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         ]
         signals: list[int] = []
         _handle_signals(lambda received, _: signals.append(received))
-        os.register_at_fork(after_in_child=partial(_handle_signals, signal.SIG_DFL))
+        os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
         consumers = [
             source.queue.consume(partial(worker.handle, source), concurrency=threads)
             for source in sources
