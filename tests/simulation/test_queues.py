@@ -67,7 +67,7 @@ def test_prefetched_jobs_survive_a_long_outage() -> None:
 
 def test_dead_letters_make_room_and_no_other_message_does() -> None:
     for _, sim in zip(range(6), runs(1), strict=False):
-        sim.scenario.drops = sim.checkers.queues.drops = DropSettings(kept=1, grace_s=0.0)
+        sim.scenario.drops = sim.checkers.queues.drops = DropSettings(kept=1)
         sim.run()
         if "dead_letter_dropped" in sim.checkers.reached:
             return

@@ -24,7 +24,7 @@ WRITES_MAX = 64
 """How many of its latest writes a counter remembers."""
 BATCH_MAX = WRITES_MAX // 4
 SPREAD_ATTEMPTS = 8
-"""After a collision, attempts are spread over at least the time that so many take."""
+"""After a lone update's collision, attempts are spread over at least the time that so many take."""
 SPREAD_MAX_S = 2.0
 SPREAD_GROWTH, SPREAD_DECAY = 3.0, 0.75
 """After a collision, and after a success. They balance when one attempt in five collides."""
@@ -79,15 +79,20 @@ class Counter:
         except Exception as error:  # Or each thread would wait for a timeout of its own.
             outcomes = [error] * len(batch)
         if outcomes is None:
-            least_s = SPREAD_ATTEMPTS * (time.monotonic() - began)
-            # A limiter stays busy, so a process that kept yielding would never get its turn.
-            growth = SPREAD_GROWTH if any(update.is_member for update in batch) else 0
-            self._spread_s = min(max(growth * self._spread_s, least_s), SPREAD_MAX_S)
+            self._on_collision(batch, time.monotonic() - began)
         else:
             self._spread_s *= SPREAD_DECAY
             for update, outcome in zip(batch, outcomes, strict=True):
                 update.outcome = outcome
         self._next_at = time.monotonic() + random.random() * self._spread_s
+
+    def _on_collision(self, batch: list[Update], took_s: float) -> None:
+        """Spread the next attempts. A larger batch yields less, because it shares a lost `cas`."""
+        least_s = SPREAD_ATTEMPTS * took_s / len(batch)
+        grown_s = self._spread_s * SPREAD_GROWTH ** (1 / len(batch))
+        # A limiter stays busy, so a process that kept yielding would never get its turn.
+        is_barrier = any(update.is_member for update in batch)
+        self._spread_s = min(max(least_s, grown_s if is_barrier else 0), SPREAD_MAX_S)
 
     def _write(self, batch: list[Update]) -> list[bool | Exception] | None:
         """Return each update's outcome, or None if another process has written first."""

@@ -326,7 +326,9 @@ def test_a_removal_waits_for_room_and_says_so(disks):
             client.queue("kept").put_many(KEPT)
             names = fill_every_partition(client)
             cluster.kill(3)
-            shell(cluster, "coterie member remove node4")
+            refusal = shell(cluster, "coterie member remove node4", succeeds=False)
+            assert "of disk space" in refusal
+            shell(cluster, "coterie member remove node4 --force")
             until(lambda: "waits for room" in shell(cluster, "coterie status"), "the move waits")
             client.queue("short").put(b"x")
             assert not full_nodes(cluster) and min(free(cluster, n) for n in range(3)) > 8 * MIB
