@@ -31,5 +31,8 @@ class Cluster:
         return self._client.cache(f"{self.url.prefix}taskiq.{name}")
 
     async def close(self) -> None:
-        closing, self._this_thread.client = self._client, None
-        await closing.close()
+        """Close this thread's client, if it has one."""
+        client = getattr(self._this_thread, "client", None)
+        self._this_thread.client = None
+        if client is not None:
+            await client.close()

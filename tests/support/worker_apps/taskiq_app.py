@@ -17,7 +17,7 @@ ODD_OPTIONS = ({"priority": "high"}, {"priority": 10**6}, {"delay": "soon"}, {"d
 
 
 def worker_commands(options):
-    """A process listens to one queue. Ten queues are a matter of how many processes there are."""
+    """A taskiq worker listens to one queue, so the option `queues` has no effect."""
     sizes = [f"--workers={options.processes}", f"--max-threadpool-threads={options.threads}"]
     if options.threads == 1:
         sizes.append("--max-async-tasks=1")

@@ -252,7 +252,7 @@ def test_eight_idle_processes_on_ten_queues_ask_little_of_the_nodes(site_on):
     with new_cluster(3) as cluster:
         site = site_on(cluster, "lease=10", processes=8, queues=10, threads=2)
         with site.worker():
-            until(lambda: site.queue.stats()["workers"] >= 8, "all workers", 120)
+            until(lambda: site.queue.stats()["consumers"] >= 8, "all workers", 120)
             until(lambda: operations_per_second() < 50, "idle workers", 30)
             assert site.app.results(site.app.send("count", [(1,)])) == [1]
 

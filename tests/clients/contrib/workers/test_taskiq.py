@@ -20,6 +20,7 @@ from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.receiver import Receiver
 
 import coterie
+from coterie.bus.security.keys import KeyFileError
 from coterie.clients.contrib.taskiq import (
     CoterieBroker,
     CoterieResultBackend,
@@ -364,3 +365,10 @@ def test_a_brokers_listeners_share_a_client(broker):
 
     descriptors = len(os.listdir("/dev/fd"))
     asyncio.run(main())
+
+
+def test_an_unused_broker_shuts_down_without_its_key_file(tmp_path):
+    url = f"coterie://127.0.0.1:1/shop?keys={tmp_path}/absent.key"
+    asyncio.run(CoterieBroker(url).shutdown())
+    with pytest.raises(KeyFileError, match="cannot read the key file"):
+        asyncio.run(CoterieResultBackend(url).is_result_ready("id"))
