@@ -158,9 +158,10 @@ def test_queue_methods_have_the_signatures_of_the_stdlib_queue() -> None:
         ours = listed(inspect.signature(getattr(coterie.Queue, method)))
         theirs = listed(inspect.signature(function))
         assert [p[1:] for p in ours[: len(theirs)]] == [p[1:] for p in theirs], method
+        added = ["timeout"] if method == "join" else []
         assert [p[0] for p in ours if p[0] in ("block", "timeout")] == [
             p[0] for p in theirs if p[0] in ("block", "timeout")
-        ]
+        ] + added
 
 
 @pytest.mark.parametrize(("ours", "namesake"), NAMESAKES)
