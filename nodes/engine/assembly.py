@@ -26,6 +26,7 @@ from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.messages import SnapshotWanted, StoppedResponse
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
+from ...protocols.raft.hosting_port import RaftPort
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
 from ...protocols.raft.plugin import Raft
@@ -131,7 +132,7 @@ def assemble(
         _application(plugins, store, configured),
         can_serve=lambda group: engine.can_serve() and host.can_serve(group),
         may_lead=lambda group: host.may_lead(group),
-        on_applied=lambda groups: host.review(groups),
+        on_applied=lambda groups: host.review(group.group for group in groups),
         offered=lambda supported, in_force: host.code.offered(supported, in_force),
     )
     raft: Raft = Raft(
@@ -145,7 +146,7 @@ def assemble(
         connection_age_s,
     )
     bodies = BodyService(store, raft.upgrades.supported_by)
-    host: PluginHost = PluginHost(raft)
+    host: PluginHost = PluginHost(RaftPort(raft))
     engine: Engine = Engine(
         identity, plugins, raft, bodies, host, replicas, (Introduce, Introduced), seed
     )
