@@ -45,6 +45,7 @@ nav:
       - design/locks.md
       - design/queues.md
       - design/cache.md
+      - design/plugins.md
       - design/glossary.md
   - Change it:
       - testing.md

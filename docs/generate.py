@@ -23,6 +23,7 @@ from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi.cacher import states as holder_states
 from coterie.protocols.mesi.home import states as home_states
 from coterie.protocols.plugin import CONTROL, Command, Message
+from coterie.protocols.plugin_hosting import states as plugin_states
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
@@ -301,11 +302,18 @@ def claim_states() -> str:
     return state_diagram(claim_transitions())
 
 
+def hosted_states() -> str:
+    rows = plugin_states.TRANSITIONS
+    causes = table(("Event", "When"), ((row.event, row.note) for row in rows))
+    return "\n\n".join((state_table(rows), state_diagram(rows), causes))
+
+
 PAGES = {
     "commands.md": command_reference,
     "configuration.md": settings_table,
     "design/locks.md": claim_states,
     "design/cache.md": line_states,
+    "design/plugins.md": hosted_states,
 }
 
 

@@ -1,4 +1,4 @@
-"""Identifies a third-party plugin's code, so that `third_party/checksums.py` can tell an edit."""
+"""Identifies a third-party plugin's code, so that `plugin_hosting/checksums.py` sees an edit."""
 
 from __future__ import annotations
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
+from ..protocols.plugin_hosting.declared import guard_declarations
 from ..protocols.records import Configuration
 from ..protocols.registry import builtin, discover
-from ..protocols.third_party.declared import guard_declarations
 from .config.configuration import NodeConfiguration
 from .fingerprint import fingerprint
 

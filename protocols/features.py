@@ -106,14 +106,14 @@ ZONES = 7
 SMALL_DEADLINES = 7
 """A TTL counts 20 bytes towards a durable cache's `max_bytes`, and no longer 350."""
 CHECKSUMS = 7
-"""The log records what a third-party plugin's entries did; see `third_party/checksums.py`."""
+"""The log records what a third-party plugin's entries did; see `plugin_hosting/checksums.py`."""
 
 # Cluster version 8
 
 DEAD_MEMBERS = 8
 """The placement plans without the members that are dead; see `placement/repair.py`."""
 PLUGIN_JOURNALS = 8
-"""A third-party plugin is saved, compared and refilled on its own; see `third_party/journal.py`."""
+"""A third-party plugin is saved, compared and resynced alone; see `plugin_hosting/journal.py`."""
 KEPT_DEAD_LETTERS = 8
 """Only a leader's entry drops dead letters for lack of room; see `queue/dead_letters.py`."""
 PUT_VARIANTS = 8

@@ -22,13 +22,13 @@ import msgspec
 
 from ...nodes.engine.assembly import replicas_of
 from ...protocols.plugin import Cancel, Command, Failure, GroupId, Operation, Plugin, Query
+from ...protocols.plugin_hosting.faults import PluginError, failure, origin
+from ...protocols.plugin_hosting.replica_plugins import plugins_of
+from ...protocols.plugin_hosting.round_trip import RoundTrip, encode
 from ...protocols.records import COMMANDS, CONFIGURATION, Configuration, Entry
 from ...protocols.registry import builtin
 from ...protocols.replica.replica import Replica
 from ...protocols.replica.restoring import restore
-from ...protocols.third_party.faults import PluginError, failure, origin
-from ...protocols.third_party.replica_plugins import plugins_of
-from ...protocols.third_party.round_trip import RoundTrip, encode
 from ...protocols.traits import READY, UNDO
 from ...protocols.versions import unsupported
 from ...protocols.waiting import would_block

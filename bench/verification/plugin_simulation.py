@@ -12,9 +12,9 @@ from ...clients.core.waits import WaitingCall
 from ...clients.runtime.threads import running_loop
 from ...nodes.engine.engine import Effects
 from ...protocols.plugin import Failure, GroupId, Operation, Plugin, Query, Result
+from ...protocols.plugin_hosting.faults import PLUGIN_FAULT, PLUGIN_STOPPED
+from ...protocols.plugin_hosting.round_trip import RoundTrip
 from ...protocols.records import Entry, EntryRecord
-from ...protocols.third_party.faults import PLUGIN_FAULT, PLUGIN_STOPPED
-from ...protocols.third_party.round_trip import RoundTrip
 from ...protocols.traits import READY, UNDO, key_of
 from ...protocols.versions import CLUSTER_VERSION, stage_of
 from .plugin_replay import Replay, instantiate, ready_of

@@ -27,6 +27,7 @@ from ...protocols.plugin import (
     Request,
     Result,
 )
+from ...protocols.plugin_hosting.faults import without_words
 from ...protocols.raft.plugin import Raft
 from ...protocols.replica.replica import SESSIONS
 from ...protocols.session.messages import (
@@ -37,7 +38,6 @@ from ...protocols.session.messages import (
     SessionList,
 )
 from ...protocols.session.plugin import SessionPlugin
-from ...protocols.third_party.faults import without_words
 from ...protocols.traits import ADMIN, ANY_USER, Permission, label_of
 from ...protocols.users.messages import PLUGIN, User
 from ...protocols.users.permissions import permissions_of
@@ -251,7 +251,7 @@ class AccessControl:
 
     def _failed(self, plugin: str, error: BaseException) -> Failure:
         """A bug in a plugin's permissions allows nothing, and stops nothing else."""
-        return without_words(self._engine.host.faults.report(plugin, "a permission check", error))
+        return without_words(self._engine.hosted.faults.report(plugin, "a permission check", error))
 
     def _deny(
         self, rights: Rights, route: Any, needed: Permission, request: type[Any], name: str

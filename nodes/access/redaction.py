@@ -14,8 +14,8 @@ from ...protocols.errors import Code
 from ...protocols.limits.catalog import Use
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure, Plugin
+from ...protocols.plugin_hosting.faults import without_words
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
-from ...protocols.third_party.faults import without_words
 from ...protocols.users.rules import LOCK, READ, Rights
 
 _CONTROL_PLUGINS = ("session", "placement", "lock", "coordination")

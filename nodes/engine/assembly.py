@@ -23,6 +23,11 @@ from ...protocols.bodies.store import Bodies
 from ...protocols.hooks import MachineHooks, hook
 from ...protocols.placement.messages import Labels, Size
 from ...protocols.plugin import CONTROL, ClientId, Plugin
+from ...protocols.plugin_hosting.instance import Installed
+from ...protocols.plugin_hosting.journal import JOURNAL_BYTES
+from ...protocols.plugin_hosting.node_plugins import NodePlugins
+from ...protocols.plugin_hosting.replica_plugins import ReplicaPlugins
+from ...protocols.plugin_hosting.resyncs import PluginState
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.messages import SnapshotWanted, StoppedResponse
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
@@ -45,11 +50,6 @@ from ...protocols.replica.body_files import FileName
 from ...protocols.replica.commands import CommandCodec
 from ...protocols.replica.migrations import Migrations, machines_of
 from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
-from ...protocols.third_party.host import PluginHost
-from ...protocols.third_party.instance import Installed
-from ...protocols.third_party.journal import JOURNAL_BYTES
-from ...protocols.third_party.refills import PluginState
-from ...protocols.third_party.replica_plugins import ReplicaPlugins
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable
 from .engine import Engine
@@ -130,10 +130,10 @@ def assemble(
     store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
     application = dataclasses.replace(
         _application(plugins, store, configured),
-        can_serve=lambda group: engine.can_serve() and host.can_serve(group),
-        may_lead=lambda group: host.may_lead(group),
-        on_applied=lambda groups: host.review(group.group for group in groups),
-        offered=lambda supported, in_force: host.code.offered(supported, in_force),
+        can_serve=lambda group: engine.can_serve() and hosted.can_serve(group),
+        may_lead=lambda group: hosted.may_lead(group),
+        on_applied=lambda groups: hosted.review(group.group for group in groups),
+        offered=lambda supported, in_force: hosted.code.offered(supported, in_force),
     )
     raft: Raft = Raft(
         identity,
@@ -146,9 +146,9 @@ def assemble(
         connection_age_s,
     )
     bodies = BodyService(store, raft.upgrades.supported_by)
-    host: PluginHost = PluginHost(RaftPort(raft))
+    hosted: NodePlugins = NodePlugins(RaftPort(raft))
     engine: Engine = Engine(
-        identity, plugins, raft, bodies, host, replicas, (Introduce, Introduced), seed
+        identity, plugins, raft, bodies, hosted, replicas, (Introduce, Introduced), seed
     )
     named: dict[str, Any] = {plugin.name: plugin for plugin in plugins}
     if placement := named.pop("placement", None):

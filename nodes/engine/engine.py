@@ -47,12 +47,12 @@ from ...protocols.plugin import (
     StateMachine,
     WriteNumber,
 )
+from ...protocols.plugin_hosting.node_plugins import NodePlugins
+from ...protocols.plugin_hosting.resyncs import PluginState
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica.body_files import FileTask
 from ...protocols.replica.log_plugin import LogPlugin
 from ...protocols.replica.replica import SESSIONS, Replicas
-from ...protocols.third_party.host import PluginHost
-from ...protocols.third_party.refills import PluginState
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import is_removable
 from .limits import SharedLimits
@@ -121,7 +121,7 @@ class Engine:
         plugins: Sequence[Plugin],
         log: LogPlugin,
         bodies: BodyService,
-        host: PluginHost,
+        hosted: NodePlugins,
         replicas: Replicas,
         introductions: tuple[type[Message], ...],
         seed: int,
@@ -131,9 +131,9 @@ class Engine:
         self.log = log
         self.bodies = bodies
         self.replicas = replicas
-        self.gate = VersionGate(identity.node, log, replicas, host)
-        self.host = host
-        host.refusing = lambda: self.refusing
+        self.gate = VersionGate(identity.node, log, replicas, hosted)
+        self.hosted = hosted
+        hosted.refusing = lambda: self.refusing
         self.now = 0.0
         self.dropped: dict[str, int] = {}
         self.proposals = self.reads = 0
@@ -175,14 +175,14 @@ class Engine:
     def _guarded(self, plugin: Plugin) -> Plugin:
         if not is_removable(plugin.name):
             return plugin
-        return cast(Plugin, self.host.guard(plugin, self.gate.failures))
+        return cast(Plugin, self.hosted.guard(plugin, self.gate.failures))
 
     def start(self, now: float) -> Effects:
         """Start the plugins and return their first effects."""
         self.begin(now)
         port = EnginePort(self, self.log.name, random.Random(self._seed))
         self.bodies.store.start(port)
-        self.host.start(port)
+        self.hosted.start(port)
         for name, plugin in self._plugins.items():
             # One generator per plugin, so that their draws are independent.
             plugin.start(EnginePort(self, name, random.Random(f"{self._seed}/{name}")))
@@ -220,7 +220,7 @@ class Engine:
             elif type(message) in _BODY_MESSAGES:
                 self.bodies.on_message(sender, message)
             elif type(message) is PluginState:
-                self.host.on_state(sender, message)
+                self.hosted.on_state(sender, message)
             else:
                 receiver.on_message(sender, message)
 
@@ -380,7 +380,7 @@ class Engine:
         for plugin in awake:
             plugin.flush()
         self.log.flush()
-        own = self.now if self.host.is_busy else self.log.deadline()
+        own = self.now if self.hosted.is_busy else self.log.deadline()
         self._bodies_at = self.bodies.deadline()
         self._wanted_at = min(self._scheduler.deadline(), self._bodies_at)
         if own is not None and own < self._wanted_at:
@@ -406,7 +406,7 @@ class Engine:
         plugins = {name: plugin.status() for name, plugin in self._plugins.items()}
         plugins.pop(USERS, None)  # has nothing to report
         log = plugins[self.log.name]
-        log.update(self.host.status())
+        log.update(self.hosted.status())
         log["body_files_copied"] = self.bodies.repair.repaired
         for number, group in log["groups"].items():
             group.update(self.bodies.status(number))
@@ -548,7 +548,7 @@ class EnginePort:
     def changed(self, group: GroupId, plugin: str | None = None) -> None:
         if plugin is None or plugin == USERS:
             self._engine._scheduler.wake_all()
-            self._engine.host.on_changed(group)
+            self._engine.hosted.on_changed(group)
         elif plugin == SESSIONS:
             # The end of a session releases what it held in the group's other state machines.
             self._engine._scheduler.wake_control()

@@ -15,7 +15,7 @@ from ...protocols.limits.catalog import Limit, Use
 from ...protocols.limits.space import Surveys
 from ...protocols.limits.subscriptions import SubscriptionLimit
 from ...protocols.plugin import Failure, Plugin, Request, Result
-from ...protocols.third_party.faults import is_third_party
+from ...protocols.plugin_hosting.faults import is_third_party
 
 
 class SharedLimits:

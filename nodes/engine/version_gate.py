@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from ...protocols import features
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, GroupId, Message, NodeId, Request
+from ...protocols.plugin_hosting.node_plugins import NodePlugins
 from ...protocols.replica.log_plugin import LogPlugin
 from ...protocols.replica.replica import Replica
-from ...protocols.third_party.host import PluginHost
 from ...protocols.versions import can_rise, not_enabled, since, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
@@ -22,9 +22,9 @@ class KeyedOperation(Message, frozen=True):
 
 class VersionGate:
     def __init__(
-        self, node: NodeId, log: LogPlugin, replicas: Mapping[GroupId, Replica], host: PluginHost
+        self, node: NodeId, log: LogPlugin, replicas: Mapping[GroupId, Replica], hosted: NodePlugins
     ) -> None:
-        self._host = host
+        self._hosted = hosted
         self._node = node
         self._log = log
         self._replicas = replicas
@@ -36,8 +36,8 @@ class VersionGate:
         replica = self._replicas.get(group)
         if replica is None:
             return {}
-        if plugin in self._host.guards and not self._host.admits(plugin, group):
-            final = self._host.final_failures(plugin, group, messages)
+        if plugin in self._hosted.guards and not self._hosted.admits(plugin, group):
+            final = self._hosted.final_failures(plugin, group, messages)
             return dict(enumerate(final or [self.refusal(plugin, group)] * len(messages)))
         supported = self._log.supported
         if replica.versions == supported or not can_rise(replica.versions, supported):
@@ -68,5 +68,5 @@ class VersionGate:
         in_force = dict(configuration.plugins)
         if message is None and plugin not in in_force:
             return not_enabled(plugin)
-        refusal = self._host.refusal(plugin, group)
+        refusal = self._hosted.refusal(plugin, group)
         return refusal or unsupported(plugin, message, in_force) or UPGRADING

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ...protocols.plugin import Message
-from ...protocols.third_party import faults
+from ...protocols.plugin_hosting import faults
 from ...protocols.traits import label_of
 from .errors import HttpError
 from .routing import Request

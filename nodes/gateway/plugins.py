@@ -17,7 +17,7 @@ from ...clients.core.core import Call
 from ...clients.errors import CoterieError, SessionExpired
 from ...protocols.errors import Code
 from ...protocols.plugin import Message, Operation, Plugin, Query
-from ...protocols.third_party.faults import PLUGIN_FAULT, failure, origin, without_words
+from ...protocols.plugin_hosting.faults import PLUGIN_FAULT, failure, origin, without_words
 from ...protocols.traits import UNDO, label_of
 from ..monitoring import logs
 from . import paths, plugin_json

@@ -23,7 +23,7 @@ from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
 from ...protocols import features
 from ...protocols.plugin import Plugin
-from ...protocols.third_party.faults import is_third_party
+from ...protocols.plugin_hosting.faults import is_third_party
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
 from ...protocols.versions import cluster_version

@@ -140,7 +140,7 @@ class HealthMonitor:
         raft = engine.log
         assert isinstance(raft, Raft)
         self._raft = raft
-        self._host = engine.host
+        self._hosted = engine.hosted
         self._postponed_moves = engine.postponed_moves
         self._bodies = engine.bodies.store
         self._node = raft.identity.node
@@ -236,8 +236,8 @@ class HealthMonitor:
         """The problems that do not belong to one group."""
         for peer, cluster in self._raft.foreign.confirmed().items():
             yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
-        yield from (plugin_missing(self._node, plugin) for plugin in self._host.missing())
-        lacks = {lack.plugin: lack for lack in self._host.lacks(now, self._proven)}
+        yield from (plugin_missing(self._node, plugin) for plugin in self._hosted.missing())
+        lacks = {lack.plugin: lack for lack in self._hosted.lacks(now, self._proven)}
         for plugin, fault, peers in lacks.values():
             if fault is None:
                 yield plugin_loading(self._node, plugin)

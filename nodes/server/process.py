@@ -30,10 +30,10 @@ from ...bus.zeromq.options import copy_small_messages
 from ...protocols.common.load import with_values
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import CONTROL, Failure, Plugin
+from ...protocols.plugin_hosting.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
-from ...protocols.third_party.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
 from .. import identity as identities
 from ..build import build_id
 from ..config.configuration import NodeConfiguration

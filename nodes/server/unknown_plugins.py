@@ -7,7 +7,7 @@ import msgspec
 from ...bus.codec import RequestFrame, ResponseFrame
 from ...bus.frame import HEADER_BYTES, Kind, pack, plugin_code, unpack
 from ...protocols.plugin import CONTROL
-from ...protocols.third_party.replica_plugins import plugins_of
+from ...protocols.plugin_hosting.replica_plugins import plugins_of
 from ..engine.engine import Engine
 
 RESULTS_MAX = 256

@@ -14,12 +14,12 @@ from typing import NamedTuple
 import msgspec
 
 from ...protocols.plugin import CONTROL
+from ...protocols.plugin_hosting.replica_plugins import plugins_of
 from ...protocols.raft.settings import Settings
 from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupState
 from ...protocols.replica.body_files import BodyFile
 from ...protocols.replica.migrations import UnsupportedVersion
 from ...protocols.replica.replica import Replica
-from ...protocols.third_party.replica_plugins import plugins_of
 from ...protocols.versions import check_support, is_removable
 from .. import identity
 from ..engine.assembly import assemble, versions_of

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, TypeAlias
 
+from ...protocols.plugin_hosting.faults import PluginError
 from ...protocols.records import Entry, GroupId, Retained, Snapshot
-from ...protocols.third_party.faults import PluginError
 from .disk import DiskFull, disk_error
 from .log import Log
 from .snapshots import BLOCK_BYTES, SYNC_BYTES, SnapshotStore, new_digest

@@ -16,8 +16,8 @@ import msgspec
 
 from ..errors import Code
 from ..plugin import ClientId, Failure, GroupId, Result
+from ..plugin_hosting.faults import PluginError
 from ..replica.body_files import BackupPiece, Blocks, BodyFile, BodySource
-from ..third_party.faults import PluginError
 from .groups import Groups
 from .messages import StatePiece
 

@@ -1,4 +1,4 @@
-"""All that the host of third-party plugins may ask of Raft, and do to it.
+"""All that the code in `plugin_hosting/` may ask of Raft, and do to it.
 
 An import contract keeps that code from every other module of Raft.
 """

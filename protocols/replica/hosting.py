@@ -1,4 +1,4 @@
-"""All that a replica knows of third-party plugins. `third_party/` implements it.
+"""All that a replica knows of third-party plugins. `plugin_hosting/` implements it.
 
 No other state depends on such a plugin's: its operations take their numbers and their places in the
 windows, whatever it does with them. Their operations and stored responses stay encoded here.

@@ -49,7 +49,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     clock_mark: ClockMark | None = None
     """Not a section: an older release would report that as damage, and not as a newer version."""
     fingerprints: tuple[tuple[str, bytes], ...] = ()
-    """Of the plugins' code (`third_party/checksums.py`). No section either, for the same reason."""
+    """Of the plugins' code (`plugin_hosting/checksums.py`). No section, for the same reason."""
 
 
 def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:

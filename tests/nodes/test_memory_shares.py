@@ -67,8 +67,8 @@ HOLDERS = {
     "protocols/replica/idempotency.py BYTES_MAX": "idempotency_records",
     "protocols/replica/snapshot.py ITEM_BYTES_MAX": IN_A_TURN,
     "protocols/replica/snapshot.py READABLE_BYTES_MAX": NO_MEMORY,
-    "protocols/third_party/journal.py JOURNAL_BYTES": POOL,
-    "protocols/third_party/round_trip.py MESSAGE_BYTES_MAX": IN_A_TURN,
+    "protocols/plugin_hosting/journal.py JOURNAL_BYTES": POOL,
+    "protocols/plugin_hosting/round_trip.py MESSAGE_BYTES_MAX": IN_A_TURN,
     "protocols/topic/messages.py WINDOW_BYTES": "unsent_output",
     "protocols/topic/relay.py waiting_bytes": "topic_relay",
 }

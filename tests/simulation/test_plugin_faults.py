@@ -14,10 +14,10 @@ from coterie.protocols.checking import BAD_NAME, ValidatingPlugin, refuse_name
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.placement.messages import ReadState
 from coterie.protocols.plugin import Failure, Replicated, Request
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.session.messages import KeepAliveRequest, OpenSession
-from coterie.protocols.third_party.replica_plugins import plugins_of
 
 from support.one_partition import SECOND, OnePartition
 from support.rows_plugin import Changed, Expire, Get, Number, Put, Rows, Table, Unlisted

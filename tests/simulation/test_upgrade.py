@@ -8,9 +8,9 @@ from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.counter import CounterMachine, Tally, ValueHere
 from coterie.bench.verification.simulation.simulator import Failed, Options, Simulation
 from coterie.protocols.plugin import Migration
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.raft.joining import upgrades
 from coterie.protocols.records import CLUSTER_VERSION
-from coterie.protocols.third_party.replica_plugins import plugins_of
 
 UPGRADE_AT_S = 2.0
 

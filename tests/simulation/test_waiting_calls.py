@@ -10,8 +10,8 @@ from coterie.clients.core.policy import NOT_AFTER_US
 from coterie.clients.core.waits import WaitingCall, Waits
 from coterie.clients.errors import CoterieError, Indeterminate, Unavailable
 from coterie.protocols.common import long_polls
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.records import CLUSTER_VERSION
-from coterie.protocols.third_party.replica_plugins import plugins_of
 from coterie.protocols.waiting import would_block
 
 from support.examples import imported

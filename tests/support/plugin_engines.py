@@ -7,6 +7,9 @@ from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
 from coterie.protocols.plugin import Command, Request
+from coterie.protocols.plugin_hosting.faults import PluginError, UnsupportedVersion
+from coterie.protocols.plugin_hosting.journal import JOURNAL_BYTES
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import (
     CLUSTER_VERSION,
@@ -18,9 +21,6 @@ from coterie.protocols.records import (
 )
 from coterie.protocols.registry import builtin
 from coterie.protocols.replica.restoring import restore
-from coterie.protocols.third_party.faults import PluginError, UnsupportedVersion
-from coterie.protocols.third_party.journal import JOURNAL_BYTES
-from coterie.protocols.third_party.replica_plugins import plugins_of
 from coterie.protocols.versions import CLUSTER, common_versions
 
 NODES = ("n0", "n1", "n2")

@@ -53,7 +53,7 @@ COUNT_AS_SLOW = """
     clients/sockets/test_interrupts.py clients/sockets/test_lock_family.py
     protocols/mesi/test_eviction_threads.py protocols/queue/test_packing.py
     protocols/queue/test_sealing.py protocols/queue/test_space.py
-    protocols/third_party/test_plugin_refills.py
+    protocols/plugin_hosting/test_plugin_resyncs.py
     simulation/test_repair.py simulation/test_selectors.py simulation/test_zones.py
 """
 """Many short tests that add up. Those of `docker/` need more system packages than the gate."""
@@ -139,7 +139,7 @@ PARTS = {
     ),
     "plugins": Part(
         "*plugin examples/test_sortedset.py simulation/test_waiting_calls.py",
-        """*/third_party/ */waits.py protocols/hooks.py bench/verification/plugin clients/plugin
+        """*/plugin_hosting/ */waits.py protocols/hooks.py bench/verification/plugin clients/plugin
         docs/plugins.md examples/*/coterie_ nodes/fingerprint.py nodes/*plugin
         protocols/plugin.py protocols/waiting.py""",
     ),

@@ -26,6 +26,7 @@ from ....protocols.bodies.messages import BlocksFetched, DiskReport, FetchBlocks
 from ....protocols.placement.messages import Capacity, Labels, MovesWait, RoomReport
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
+from ....protocols.plugin_hosting.resyncs import PluginState
 from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.consensus.messages import (
     IncompleteResponse,
@@ -35,7 +36,6 @@ from ....protocols.raft.consensus.messages import (
 from ....protocols.raft.messages import NodeHeartbeat, NodeHeartbeatResponse
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
-from ....protocols.third_party.refills import PluginState
 from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock

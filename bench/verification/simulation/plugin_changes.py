@@ -12,8 +12,8 @@ from typing import Any, TypeAlias
 from ....protocols import features
 from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
-from ....protocols.third_party.faults import Diverged
-from ....protocols.third_party.replica_plugins import plugins_of
+from ....protocols.plugin_hosting.faults import Diverged
+from ....protocols.plugin_hosting.replica_plugins import plugins_of
 from ....protocols.versions import CLUSTER, Stage, stage_of
 from .cluster import Cluster
 from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits, unruly_visitor
@@ -115,14 +115,14 @@ class PluginChanges:
                 if guest is None or guest.instance is not None:
                     break
                 is_saved = group.snapshot is not None and group.snapshot.index >= applied
-                if is_saved and not (guest.journal.is_full() and self._can_refill()):
+                if is_saved and not (guest.journal.is_full() and self._can_resync()):
                     self._reached.add("plugin_journal")
                     break
                 raft.snapshots.request(group)
                 yield None
         self._waits_for = usual
 
-    def _can_refill(self) -> bool:
+    def _can_resync(self) -> bool:
         """Whether a leader runs the plugin, and can save it."""
         return any(
             guest.can_save()
@@ -176,7 +176,7 @@ class PluginChanges:
         ):
             return
         is_leader = raft.leader(GROUP)[0] == node.name
-        if is_leader and not engine.host.code.has_successor(NAME, GROUP):
+        if is_leader and not engine.hosted.code.has_successor(NAME, GROUP):
             return  # With a fault of its followers too, the leader rightly fails the calls.
         guest.stop("a comparison", Diverged(), engine.replicas[GROUP].applied)
         raft.groups[GROUP].touch()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from .....protocols.plugin import CONTROL
-from .....protocols.third_party.replica_plugins import plugins_of
+from .....protocols.plugin_hosting.replica_plugins import plugins_of
 from ..node import SimulatedNode, engines_of
 from ..violation import Violation
 from .base import Checker

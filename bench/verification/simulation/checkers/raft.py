@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from .....nodes.engine.engine import Effects, Engine
+from .....protocols.plugin_hosting.replica_plugins import plugins_of
 from .....protocols.records import (
     DropRecord,
     EntryRecord,
@@ -33,7 +34,6 @@ from .....protocols.records import (
     StateRecord,
 )
 from .....protocols.replica.replica import Replica
-from .....protocols.third_party.replica_plugins import plugins_of
 from .....protocols.versions import stage_of
 from ..counter import Visitor
 from ..node import SimulatedNode, is_loaded

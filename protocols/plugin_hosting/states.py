@@ -15,28 +15,29 @@ class State(Enum):
     LOADING = "A new instance replays the journal, a part in each turn"
     RUNNING = "The instance is current, and runs each input as it comes"
     STOPPED = "The code has failed, and its instance is gone"
-    REFILLED = "As STOPPED, but the leader's state has replaced the journal's base"
+    RESYNCED = "As STOPPED, but the leader's state has replaced the journal's base"
 
 
-MISSING, LOADING, RUNNING, STOPPED, REFILLED = State
+MISSING, LOADING, RUNNING, STOPPED, RESYNCED = State
 
 
 class Event(Enum):
     REPLAYED = "journal replayed"
     FAILED = "code fails"
     RETRIED = "second try"
-    REFILL_ARRIVED = "refill arrives"
+    RESYNC_ARRIVED = "resync arrives"
     RESUMED = "code is in force"
     RESTORED = "snapshot restored"
 
 
 TRANSITIONS = (
-    Transition([LOADING], Event.REPLAYED.value, [RUNNING]),
+    Transition([LOADING], Event.REPLAYED.value, [RUNNING], "The instance has run the last input"),
     Transition(
         [LOADING, RUNNING],
         Event.FAILED.value,
         [STOPPED],
-        "It raises, its results differ from other replicas', or its journal is full and unsaved",
+        "The code raises, its results differ from the other replicas' or from the logged ones, or"
+        " its `snapshot` fails while the journal is full",
     ),
     Transition(
         [STOPPED],
@@ -46,12 +47,12 @@ TRANSITIONS = (
     ),
     Transition(
         [STOPPED],
-        Event.REFILL_ARRIVED.value,
-        [REFILLED],
+        Event.RESYNC_ARRIVED.value,
+        [RESYNCED],
         "The replica has asked for it, because its data is wrong or its journal is full",
     ),
     Transition(
-        [REFILLED],
+        [RESYNCED],
         Event.RESUMED.value,
         [LOADING],
         "Only if wrong data stopped the plugin, and this node has the code in force",
@@ -60,7 +61,8 @@ TRANSITIONS = (
         [RUNNING, STOPPED],
         Event.RESTORED.value,
         [LOADING],
-        "A new replica, whose plugin has begun empty, has read its snapshot",
+        "A replica begins with an empty plugin. It loads it again once it has read its snapshot,"
+        " at a restart or from the leader",
     ),
 )
 

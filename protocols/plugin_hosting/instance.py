@@ -22,7 +22,7 @@ from ..replica.replica import Replica
 from ..replica.snapshot import READABLE_BYTES_MAX
 from .checksums import History
 from .faults import HistoryChanged
-from .journal import Apply, Compare, Convert, EndEntry, EndSession, Head, Input, Undo
+from .journal import Apply, BaseInfo, Compare, Convert, EndEntry, EndSession, Input, Undo
 from .round_trip import RoundTrip
 
 RELEASE_STEP, RELEASE_STEPS_MAX = 1_000, 100_000
@@ -45,10 +45,10 @@ class Installed:
 class Instance:
     """`machine` is None in a group in which the plugin has no state."""
 
-    def __init__(self, code: Installed, replica: Replica, head: Head) -> None:
+    def __init__(self, code: Installed, replica: Replica, info: BaseInfo) -> None:
         self.machine: Any = None
-        self.version = head.version
-        self.history = History(code.fingerprint, head.logged_code)
+        self.version = info.version
+        self.history = History(code.fingerprint, info.logged_code)
         self.keys = KeyedResults()
         self.keys.shortfall = replica.keyed.shortfall
         self.moment = Moment()

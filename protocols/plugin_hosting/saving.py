@@ -12,7 +12,7 @@ from ..replica.replica import Replica
 from ..replica.snapshot import cut
 from .faults import PluginError
 from .instance import Instance
-from .journal import KEYS, RESPONSES, STATE, Base, Head
+from .journal import KEYS, RESPONSES, STATE, Base, BaseInfo
 from .round_trip import encode
 
 
@@ -58,7 +58,7 @@ class Saver:
         """The base is complete, and replaces the journal's, once the chunks are exhausted.
         They may raise `PluginError`."""
         instance, replica = self._instance, self._replica
-        base = Base(head_of(replica, instance.version, instance.history.logged_code))
+        base = Base(info_of(replica, instance.version, instance.history.logged_code))
         chunks = self.chunks()
         rest = keys_and_responses(replica, self._name, instance.machine is not None)
 
@@ -76,35 +76,30 @@ class Saver:
 
     def confirm(self) -> None:
         base = self._unconfirmed
-        if base is not None and self.is_confirmed(base.head.index):
+        if base is not None and self.is_confirmed(base.info.index):
             self._unconfirmed = None
             self._on_saved(base)
 
     def chunks(self) -> Iterator[bytes]:
         """Capture the machine's state now. Only the iterator raises, and only `PluginError`."""
+        try:
+            captured = self._instance.chunks()
+        except BaseException as error:
+            return _raising(self._fail(error))
+        return self._guarded(captured)
 
-        def steps() -> Iterator[bytes]:
+    def _guarded(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        while True:
             try:
-                chunks, fault = self._instance.chunks(), None
+                chunk = next(chunks, None)
             except BaseException as error:
-                chunks, fault = iter(()), self._fail(error)
-            yield b""
-            while fault is None:
-                try:
-                    chunk = next(chunks, None)
-                except BaseException as error:
-                    raise self._fail(error) from None
-                if self.is_closed:
-                    # A shallow copy may share what the failed call has changed.
-                    stopped = RuntimeError("the plugin has stopped")
-                    raise PluginError(self._name, "snapshot", stopped)
-                if chunk is None:
-                    return
-                yield chunk
-            raise fault
-
-        next(started := steps())
-        return started
+                raise self._fail(error) from None
+            if self.is_closed:
+                # A shallow copy may share what the failed call has changed.
+                raise PluginError(self._name, "snapshot", RuntimeError("the plugin has stopped"))
+            if chunk is None:
+                return
+            yield chunk
 
     def _fail(self, error: BaseException) -> PluginError:
         fault = self.fault = PluginError(self._name, "snapshot", error)
@@ -139,8 +134,14 @@ class Saver:
         return steps()
 
 
-def head_of(replica: Replica, version: int, logged_code: bytes) -> Head:
-    return Head(replica.applied, version, logged_code, True, replica.number)
+def _raising(fault: PluginError) -> Iterator[bytes]:
+    """Raise `fault` at the first step."""
+    yield from ()
+    raise fault
+
+
+def info_of(replica: Replica, version: int, logged_code: bytes) -> BaseInfo:
+    return BaseInfo(replica.applied, version, logged_code, True, replica.number)
 
 
 def keys_and_responses(

@@ -18,9 +18,9 @@ from coterie.protocols.plugin import (
     Replicated,
     Result,
 )
+from coterie.protocols.plugin_hosting.faults import UnsupportedVersion
 from coterie.protocols.registry import builtin
 from coterie.protocols.session.messages import CleanUpSession, EndSession, OpenSession, SessionEnded
-from coterie.protocols.third_party.faults import UnsupportedVersion
 from coterie.protocols.versions import Stage, is_upgrade, with_stage
 
 from support.plugin_engines import NODES, Engines
@@ -147,7 +147,7 @@ def test_outdated_versions_are_no_upgrade():
 
 
 @pytest.mark.parametrize("plugins", [(), (broken("apply"),)])
-def test_a_refilled_node_skips_the_entries_of_a_removed_plugin(plugins):
+def test_a_resynced_node_skips_the_entries_of_a_removed_plugin(plugins):
     cluster = Engines(Demo, digest_operations=2)
     add(cluster), add(cluster, 0), change(cluster, False)
     cluster.wipe("n2")

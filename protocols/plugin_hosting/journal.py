@@ -3,7 +3,7 @@
 It is a *base*, the state as the plugin last saved it, and the *inputs* that have come since.
 So a replica can store and send it while the plugin is stopped, and fixed code can replay it.
 
-In a snapshot or a refill it is a sequence of pieces. The first byte of a piece gives its kind.
+In a snapshot or a resync it is a sequence of pieces. The first byte of a piece gives its kind.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ JOURNAL_BYTES = 8 << 20
 
 PAGE_BYTES, PIECE_BYTES = 64 << 10, 512 << 10
 
-HEAD, STATE, KEYS, RESPONSES, INPUTS, MORE = b"h", b"s", b"k", b"r", b"i", b"+"
-"""A `Head`, a chunk of the plugin's snapshot, one of its idempotency keys, a list of its stored
+INFO, STATE, KEYS, RESPONSES, INPUTS, MORE = b"h", b"s", b"k", b"r", b"i", b"+"
+"""A `BaseInfo`, a chunk of the plugin's snapshot, one of its idempotency keys, a list of its stored
 responses, a page of inputs, and the continuation of the previous piece."""
 
 Response: TypeAlias = tuple[int, int, bytes]
@@ -34,16 +34,33 @@ class Input(msgspec.Struct, array_like=True, gc=False):
     """Of the log entry."""
 
 
+class Context(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The fields of a `Moment` that a plugin's results may depend on."""
+
+    number: int
+    time_us: int
+    client: int
+    session: int
+    sequence: int
+    principal: int
+    cluster_version: int
+    outage_us: int
+
+
 class Change(Input):
-    context: tuple[int, int, int, int, int, int, int, int]
+    context: Context
 
     def moment(self) -> Moment:
-        """A new one, so that a plugin cannot change the replica's."""
-        return Moment(*self.context[:5], [], *self.context[5:])
+        """Return a new `Moment`, so that a plugin cannot change the replica's."""
+        at = self.context
+        return Moment(
+            at.number, at.time_us, at.client, at.session, at.sequence, [],
+            at.principal, at.cluster_version, at.outage_us,
+        )  # fmt: skip
 
 
-def context_of(at: Moment) -> tuple[int, int, int, int, int, int, int, int]:
-    return (
+def context_of(at: Moment) -> Context:
+    return Context(
         at.number, at.time_us, at.client, at.session, at.sequence,
         at.principal, at.cluster_version, at.outage_us,
     )  # fmt: skip
@@ -82,7 +99,7 @@ _decode_inputs = msgspec.msgpack.Decoder(
 ).decode
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BaseInfo(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A base has the effect of all entries up to `index`, in the plugin's `version`."""
 
     index: int = 0
@@ -95,15 +112,15 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Base:
-    def __init__(self, head: Head) -> None:
-        self.head = head
+    def __init__(self, info: BaseInfo) -> None:
+        self.info = info
         self.parts: list[tuple[bytes, bytes | bytearray]] = []
         self.size = 0
 
     def add(self, kind: bytes, data: bytes) -> None:
         self.size += len(data)
-        if kind == HEAD:
-            self.head = msgspec.msgpack.decode(data, type=Head)
+        if kind == INFO:
+            self.info = msgspec.msgpack.decode(data, type=BaseInfo)
         elif kind == MORE:
             kind, start = self.parts.pop()
             joined = start if isinstance(start, bytearray) else bytearray(start)
@@ -119,7 +136,7 @@ class Base:
         return (bytes(data) for kind, data in self.parts if kind == wanted)
 
     def pieces(self) -> Iterator[bytes]:
-        return _pieces(self.head, self.parts)
+        return _pieces(self.info, self.parts)
 
 
 class Journal:
@@ -136,7 +153,7 @@ class Journal:
         self._open_bytes = self._last_index = self._dropped_until = 0
         base.parts = [part for part in base.parts if part[0] != INPUTS]
         base.size -= self._bytes
-        self.base, self.last_number = base, base.head.last_number
+        self.base, self.last_number = base, base.info.last_number
 
     def add(self, one: Input) -> None:
         data = _encode(one)
@@ -144,7 +161,7 @@ class Journal:
         self._open_bytes += len(data)
         self._last_index = one.index
         if type(one) is Apply:
-            self.last_number = one.context[0]
+            self.last_number = one.context.number
         if self._open_bytes >= PAGE_BYTES:
             self.pages()
 
@@ -158,7 +175,7 @@ class Journal:
 
     def inputs(self, page: bytes) -> Iterator[Input]:
         """Those that the base lacks. A restore converts a state without a new entry."""
-        inputs, index = _decode_inputs(memoryview(page)[8:]), self.base.head.index
+        inputs, index = _decode_inputs(memoryview(page)[8:]), self.base.info.index
         return (one for one in inputs if one.index > index or type(one) is Convert)
 
     def input_bytes(self) -> int:
@@ -178,12 +195,12 @@ class Journal:
 
     def has_gap(self) -> bool:
         """Such a journal must be neither replayed nor stored."""
-        return self._dropped_until > self.base.head.index
+        return self._dropped_until > self.base.info.index
 
     def rebase(self, base: Base) -> bool:
         """Replace the base and the inputs that `base` includes. False if it is too old."""
-        index = base.head.index
-        if index < max(self.base.head.index, self._dropped_until):
+        index = base.info.index
+        if index < max(self.base.info.index, self._dropped_until):
             return False
         self._pages = [page for page in self.pages() if int.from_bytes(page[:8], "big") > index]
         self.base, self._bytes = base, sum(map(len, self._pages))
@@ -191,11 +208,11 @@ class Journal:
 
     def pieces(self) -> Iterator[bytes]:
         """Capture the base and the inputs now."""
-        head = msgspec.structs.replace(self.base.head, last_number=self.last_number)
-        return _pieces(head, [*self.base.parts, *((INPUTS, page) for page in self.pages())])
+        info = msgspec.structs.replace(self.base.info, last_number=self.last_number)
+        return _pieces(info, [*self.base.parts, *((INPUTS, page) for page in self.pages())])
 
 
-def _pieces(head: Head, parts: Iterable[tuple[bytes, bytes | bytearray]]) -> Iterator[bytes]:
-    for kind, data in chain([(HEAD, _encode(head))], parts):
+def _pieces(info: BaseInfo, parts: Iterable[tuple[bytes, bytes | bytearray]]) -> Iterator[bytes]:
+    for kind, data in chain([(INFO, _encode(info))], parts):
         for start in range(0, len(data) or 1, PIECE_BYTES):
             yield (MORE if start else kind) + data[start : start + PIECE_BYTES]

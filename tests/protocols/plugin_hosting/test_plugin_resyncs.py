@@ -9,9 +9,9 @@ from coterie.nodes.admin.diagnosis.processes import plugin_problems
 from coterie.nodes.server.turn import DISK_IS_SLOW
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import RemoveMember
+from coterie.protocols.plugin_hosting.faults import Diverged
 from coterie.protocols.raft.consensus import transfer
 from coterie.protocols.records import EntryRecord
-from coterie.protocols.third_party.faults import Diverged
 
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Sold, capped, code, raising, sell, stopped
@@ -20,7 +20,7 @@ OLD, NEW = code(), code(b"new", apply=capped)
 SEVEN = tuple(f"n{number}" for number in range(7))
 
 
-def refills(cluster, group):
+def resyncs(cluster, group):
     """How many the leader has appended."""
     entries = [
         one.entry
@@ -87,7 +87,7 @@ def test_an_edit_gives_way_to_a_resync_under_load():
     cluster.restart(OLD, nodes=[node], turns=0)
     for _ in range(100):
         sell(cluster, 6, new, turns=1)
-    assert not resyncing(cluster) and refills(cluster, new) == 1
+    assert not resyncing(cluster) and resyncs(cluster, new) == 1
 
 
 def late_refusal(group=1, **methods):
@@ -122,7 +122,7 @@ def test_the_last_node_gets_what_it_cannot_replay_of_a_control_plugin():
     cluster = late_refusal(0)
     cluster.run(200)
     assert_whole(cluster, {0: 13})
-    assert refills(cluster, 0) == 1 and not cluster.engines["n2"].log.snapshots.installed
+    assert resyncs(cluster, 0) == 1 and not cluster.engines["n2"].log.snapshots.installed
 
 
 @pytest.mark.parametrize("order", list(permutations(NODES)))
@@ -155,34 +155,34 @@ def test_a_rollout_serves_while_it_waits_for_a_dead_member(size, is_removed):
     del cluster.engines["n0"]
     cluster.restart(edit, nodes=SEVEN[1:size], turns=500)
     assert [sell(cluster, 1, group) for group in range(1, 8)] == [Sold(0)] * 7
-    assert all(engine.host.code.edited for engine in cluster.engines.values())
+    assert all(engine.hosted.code.edited for engine in cluster.engines.values())
     if is_removed:
         cluster.call("placement", 0, RemoveMember("n0"), turns=1500)
     else:
         cluster.wipe("n0")
         cluster.restart(edit, nodes=["n0"], turns=1500)
-    assert not any(engine.host.code.edited for engine in cluster.engines.values())
+    assert not any(engine.hosted.code.edited for engine in cluster.engines.values())
     assert_whole(cluster, dict.fromkeys(range(1, 8), 1))
 
 
 def test_a_state_that_cannot_be_restored_is_copied_only_once():
     cluster = late_refusal(0, restore=raising)
     cluster.run(200)
-    assert stopped(cluster) == ["n2"] and refills(cluster, 0) == 1
+    assert stopped(cluster) == ["n2"] and resyncs(cluster, 0) == 1
 
 
 LARGE = {"padding": 5 << 20}
 
 
 @pytest.mark.parametrize("event", ["nothing", "leader dies", "transfer", "receiver restarts"])
-def test_a_large_refill_takes_many_entries_and_starts_again_if_it_must(event):
+def test_a_large_resync_takes_many_entries_and_starts_again_if_it_must(event):
     cluster = Engines(code(**LARGE))
     sell(cluster, 8)
     leader = cluster.leader(1)
     odd, other = (node for node in NODES if node != leader)
     cluster.guest(odd).stop("a comparison", Diverged(), 1)
     cluster.engines[odd].log.groups[1].touch()
-    run_until(cluster, lambda: refills(cluster, 1) == 3)
+    run_until(cluster, lambda: resyncs(cluster, 1) == 3)
     if event == "leader dies":
         del cluster.engines[leader]
     elif event == "transfer":
@@ -193,7 +193,7 @@ def test_a_large_refill_takes_many_entries_and_starts_again_if_it_must(event):
     assert_whole(cluster, {1: 8})
 
 
-def test_a_refill_outlasts_stalls_of_its_leader():
+def test_a_resync_outlasts_stalls_of_its_leader():
     cluster = Engines(code(**LARGE))
     odd = next(node for node in NODES if node != cluster.leader(1))
     cluster.guest(odd).stop("a comparison", Diverged(), 1)
@@ -201,27 +201,27 @@ def test_a_refill_outlasts_stalls_of_its_leader():
     for _ in range(40):
         cluster.run(12)
         cluster.now += 0.12
-    assert cluster.machine(odd) is not None and refills(cluster, 1) < 15
+    assert cluster.machine(odd) is not None and resyncs(cluster, 1) < 15
 
 
-def test_two_followers_share_a_refill():
+def test_two_followers_share_a_resync():
     cluster = late_refusal()
     peers = cluster.engines[cluster.leader(1)].log.groups[1].peers
     cluster.restart(OLD, nodes=list(peers))
     assert_whole(cluster, {1: 13})
-    assert refills(cluster, 1) <= 2
+    assert resyncs(cluster, 1) <= 2
 
 
-def test_a_leader_that_needs_a_refill_holds_member_wait_and_hands_over():
+def test_a_leader_that_needs_a_resync_holds_member_wait_and_hands_over():
     cluster = late_refusal()
     leader = cluster.engines[cluster.leader(1)]
-    leader.host.refusing = lambda: DISK_IS_SLOW
+    leader.hosted.refusing = lambda: DISK_IS_SLOW
     cluster.restart(OLD, nodes=["n2"], turns=50)
     problems = plugin_problems({node: one.status() for node, one in cluster.engines.items()})
     assert [problem.code for problem in Diagnosis(problems).pending] == ["plugin_resync"]
     hand_over(cluster, "n2")
-    assert resyncing(cluster) == ["n2"] and not refills(cluster, 1)
-    leader.host.refusing = lambda: None
+    assert resyncing(cluster) == ["n2"] and not resyncs(cluster, 1)
+    leader.hosted.refusing = lambda: None
     cluster.run(300)
     assert_whole(cluster, {1: 13})
 
@@ -256,7 +256,7 @@ def test_a_harmless_edit_serves_throughout_and_comes_into_force_last():
         assert control.replica.hosting.logged_code == {"sales": b"old"}
         cluster.restart(code(b"new"), nodes=[node], turns=500)
         assert [sell(cluster, 1, group) for group in (1, 2, 3)] == [Sold(sold)] * 3
-    assert all(engine.host.code.should_lead() for engine in cluster.engines.values())
+    assert all(engine.hosted.code.should_lead() for engine in cluster.engines.values())
 
 
 @pytest.mark.slow
@@ -273,7 +273,7 @@ def test_the_old_code_returns_with_that_of_a_plugin_whose_edit_came_into_force(g
             total += 8
     cluster.run(200)
     assert_whole(cluster, {old: 8, new: total})
-    assert not any(engine.host.code.edited for engine in cluster.engines.values())
+    assert not any(engine.hosted.code.edited for engine in cluster.engines.values())
 
 
 def last_old_leader():

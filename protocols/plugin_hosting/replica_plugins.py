@@ -20,15 +20,15 @@ from .checksums import CHECKSUMS, Checksums
 from .faults import Diverged, PluginError
 from .hosted_machine import HostedMachine
 from .instance import Installed
-from .journal import Base, Head, Journal
+from .journal import Base, BaseInfo, Journal
 from .sections import JOURNAL
 from .states import RUNNING
 
-REFILL = "/refill"
-"""The plugin name of a `Refill` command."""
+RESYNC = "/refill"
+"""The plugin name of a `Resync` command. Stored logs have this spelling."""
 
 
-class Refill(Internal, frozen=True, tag=0):
+class Resync(Internal, frozen=True, tag=0):
     """Pieces of the base that the leader captured at `index`, from the piece `first` on."""
 
     plugin: str
@@ -39,7 +39,7 @@ class Refill(Internal, frozen=True, tag=0):
 
 
 class ReplicaPlugins(Hosting):
-    """`guests` are the enabled plugins."""
+    """Adds, converts and removes a replica's plugins. `guests` are the enabled ones."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class ReplicaPlugins(Hosting):
         self.installed = installed
         self._migrations = migrations
         self._replica = replica
-        self._refills: dict[str, tuple[int, int, Base]] = {}
+        self._resyncs: dict[str, tuple[int, int, Base]] = {}
         """By plugin, the index of a base that is arriving, and its pieces so far."""
 
     def is_running(self, plugin: str) -> bool:
@@ -96,7 +96,7 @@ class ReplicaPlugins(Hosting):
             if guest and (name not in new or removed.get(name, 0) > before.get(name, 0)):
                 replica.discard(name, guest)
                 self.logged_code.pop(name, None)
-                self._refills.pop(name, None)
+                self._resyncs.pop(name, None)
                 guest = None
             if name in new:
                 guests[name] = self._at_version(name, guest, versions)
@@ -119,7 +119,7 @@ class ReplicaPlugins(Hosting):
         if code is not None:
             self._migrations.require(((name, version),))
         if guest is None:
-            journal = Journal(Base(Head(replica.applied, version)), self._journal_bytes)
+            journal = Journal(Base(BaseInfo(replica.applied, version)), self._journal_bytes)
             return HostedMachine(name, code, replica, journal)
         if version > dict(replica.versions)[name]:
             guest.convert(version)
@@ -133,26 +133,26 @@ class ReplicaPlugins(Hosting):
             if guest := self.guests.get(logged.plugin):
                 self.logged_code[logged.plugin] = logged.fingerprint
                 guest.compare(logged)
-        elif command.plugin == REFILL:
-            self._on_refill(msgspec.msgpack.decode(command.operations[0], type=Refill))  # type: ignore[call-overload]
+        elif command.plugin == RESYNC:
+            self._on_resync(msgspec.msgpack.decode(command.operations[0], type=Resync))  # type: ignore[call-overload]
         elif command.plugin in self.names and command.plugin not in self.guests:
             return [not_enabled(command.plugin)] * len(command.operations)
         else:
             return super().apply(command)
         return []
 
-    def _on_refill(self, refill: Refill) -> None:
-        guest, arrived = self.guests.get(refill.plugin), self._refills.pop(refill.plugin, None)
+    def _on_resync(self, resync: Resync) -> None:
+        guest, arrived = self.guests.get(resync.plugin), self._resyncs.pop(resync.plugin, None)
         index, count, base = (
-            arrived if arrived and refill.first else (refill.index, 0, Base(Head()))
+            arrived if arrived and resync.first else (resync.index, 0, Base(BaseInfo()))
         )
-        if guest and guest.instance is None and (index, count) == (refill.index, refill.first):
-            for piece in refill.pieces:
+        if guest and guest.instance is None and (index, count) == (resync.index, resync.first):
+            for piece in resync.pieces:
                 base.add_piece(piece)
-            if refill.is_last:
-                guest.refill(base)
+            if resync.is_last:
+                guest.resync(base)
             else:
-                self._refills[refill.plugin] = index, count + len(refill.pieces), base
+                self._resyncs[resync.plugin] = index, count + len(resync.pieces), base
 
     def end_entry(self, entry: Entry, is_own: bool) -> None:
         if self._replica.moment.supports(features.CHECKSUMS):

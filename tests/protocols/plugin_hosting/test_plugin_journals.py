@@ -6,10 +6,10 @@ from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import FinishUpgrade
 from coterie.protocols.plugin import Cancel, Failure, Migration
+from coterie.protocols.plugin_hosting import faults
+from coterie.protocols.plugin_hosting.faults import HistoryChanged
+from coterie.protocols.plugin_hosting.journal import PIECE_BYTES, STATE, Base, BaseInfo
 from coterie.protocols.session.messages import EndSession, OpenSession
-from coterie.protocols.third_party import faults
-from coterie.protocols.third_party.faults import HistoryChanged
-from coterie.protocols.third_party.journal import PIECE_BYTES, STATE, Base, Head
 
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Book, Sell, Sold, code, limited, raising, save, sell, stopped
@@ -178,7 +178,7 @@ def sell_before_the_upgrade(plugin, on_n2):
 
 
 @pytest.mark.parametrize("plugins", [[], [code(None, apply=raising)]])
-def test_a_journal_stays_bounded_before_the_upgrade_and_is_refilled_after_it(plugins):
+def test_a_journal_stays_bounded_before_the_upgrade_and_is_resynced_after_it(plugins):
     cluster = sell_before_the_upgrade(code(None), plugins)
     cluster.call("placement", 0, FinishUpgrade(8), turns=200)
     assert_compacted(cluster)
@@ -228,7 +228,7 @@ def test_a_plugin_that_cannot_start_or_make_its_machine_stops_alone():
 
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("difference", ["state", "results"])
-def test_the_odd_replica_is_refilled_and_its_node_goes_on(difference, is_leader):
+def test_the_odd_replica_is_resynced_and_its_node_goes_on(difference, is_leader):
     other = code()
     other.name = "other"
     cluster = Engines(code(), other, digest_operations=4)
@@ -247,7 +247,7 @@ def test_the_odd_replica_is_refilled_and_its_node_goes_on(difference, is_leader)
     cluster.assert_equal()
 
 
-def test_a_replica_that_raises_because_it_is_odd_is_refilled_once():
+def test_a_replica_that_raises_because_it_is_odd_is_resynced_once():
     def strict(book, moment, sale):
         return raising(book) if book.total == 50 else Book.apply(book, moment, sale)
 
@@ -337,10 +337,10 @@ def test_a_caller_gets_only_the_type_of_an_exception(wrap, error):
 
 
 def test_the_pieces_of_a_base_keep_its_chunks_apart():
-    base, copy = Base(Head(3, 1)), Base(Head())
+    base, copy = Base(BaseInfo(3, 1)), Base(BaseInfo())
     chunks = [b"", bytes(2 * PIECE_BYTES + 1), b"a"]
     for chunk in chunks:
         base.add(STATE, chunk)
     for piece in base.pieces():
         copy.add_piece(piece)
-    assert list(copy.of_kind(STATE)) == chunks and copy.head == base.head
+    assert list(copy.of_kind(STATE)) == chunks and copy.info == base.info

@@ -15,7 +15,7 @@ from .journal import KEYS, RESPONSES, STATE, Apply, Input, Journal, Response, Un
 
 
 class Replay:
-    """`storable` gives what a window keeps of a result."""
+    """Runs one journal on one new instance. `storable` gives what a window keeps of a result."""
 
     def __init__(self, name: str, instance: Instance, storable: Callable[[Result], Result]) -> None:
         self._name, self._instance, self._storable = name, instance, storable
@@ -25,7 +25,7 @@ class Replay:
     def steps(self, journal: Journal, replica: Replica) -> Iterator[None]:
         instance, base = self._instance, journal.base
         instance.create()
-        if base.head.is_saved:
+        if base.info.is_saved:
             yield from instance.restore(base.of_kind(STATE))
         for chunk in base.of_kind(KEYS):
             instance.keys.restore(chunk)

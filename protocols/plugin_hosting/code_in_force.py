@@ -9,7 +9,7 @@ checksums is *in force*, and that changes only when all members have passed thei
 - A node with other code only follows, and thereby checks its code, until no peer is left to lead in
   its place. If it cannot replay an entry, it stops the plugin.
 - The code in force can always return. If it cannot replay what other code has served, or if its
-  replica differs from the others, it gets the leader's state (`refills.py`).
+  replica differs from the others, it gets the leader's state (`resyncs.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .states import LOADING
 class CodeInForce:
     """Compares this node's code of each plugin with the code in force.
 
-    `is_wanted(group, plugin)`: whether a peer with the code in force waits for a refill.
+    `is_wanted(group, plugin)`: whether a peer with the code in force waits for a resync.
     """
 
     def __init__(self, groups: RaftPort, is_wanted: Callable[[GroupId, str], bool]) -> None:
@@ -37,10 +37,10 @@ class CodeInForce:
         """A stop in one group ends the service in all, so that an edit adds to no history."""
         self.edited: list[str] = []
         """The plugins for which other code is in force."""
-        self.refilling: dict[str, PluginError] = {}
+        self.resyncing: dict[str, PluginError] = {}
         """Those that have stopped, and need only the leader's state."""
         self._is_returning = False
-        """One plugin has needed a refill while another counts as edited, as when both are rolled
+        """One plugin has needed a resync while another counts as edited, as when both are rolled
         back. This node must lead all the same, or else the first one's edit would serve on."""
         self._groups = groups
         self._reported: dict[str, PluginError] = {}
@@ -58,16 +58,16 @@ class CodeInForce:
         """Whether an entry has come since this node started."""
         return index > self._recovered.get(number, 0)
 
-    def may_refill(self, fault: PluginError) -> bool:
+    def may_resync(self, fault: PluginError) -> bool:
         is_checked = bool(self._control.installed[fault.plugin].fingerprint)
-        return fault.needs_refill and (self._control.is_own(fault.plugin) or not is_checked)
+        return fault.needs_resync and (self._control.is_own(fault.plugin) or not is_checked)
 
     def wants_to_run(self, fault: PluginError | None) -> bool:
-        """Whether a refill would let the plugin run here. False until group 0 is replayed."""
-        return bool(fault and self.may_refill(fault)) and self.has_replayed(self._groups[CONTROL])
+        """Whether a resync would let the plugin run here. False until group 0 is replayed."""
+        return bool(fault and self.may_resync(fault)) and self.has_replayed(self._groups[CONTROL])
 
     def has_successor(self, plugin: str, number: GroupId) -> bool:
-        """Whether a peer can take the plugin over from this leader, now or after its refill."""
+        """Whether a peer can take the plugin over from this leader, now or after its resync."""
         if self._groups[number].has_ready_voter():
             return True
         return self._control.is_edited(plugin) and self._is_wanted(number, plugin)
@@ -106,7 +106,7 @@ class CodeInForce:
         """Old code cannot return once a version has risen, so the new must first pass the logs."""
         offered, has_replayed = dict(supported), all(map(self.has_replayed, self._groups.values()))
         for name, version in in_force:
-            has_passed = has_replayed and name not in self.stopped and name not in self.refilling
+            has_passed = has_replayed and name not in self.stopped and name not in self.resyncing
             if has_passed and name in self.edited:
                 offered.update([_code_item(name, self._control.installed[name].fingerprint)])
             if not has_passed and is_removable(name) and offered.get(name, 0) > version:
@@ -117,19 +117,19 @@ class CodeInForce:
         """`faults` are those of all replicas on this node."""
         control, port = self._control, self._groups[CONTROL].port
         stopped: dict[str, PluginError] = {}
-        refilling: dict[str, PluginError] = {}
+        resyncing: dict[str, PluginError] = {}
         for fault in faults:
-            (refilling if self.may_refill(fault) else stopped)[fault.plugin] = fault
+            (resyncing if self.may_resync(fault) else stopped)[fault.plugin] = fault
         edited = [name for name in control.installed if control.is_edited(name)]
         edited = [name for name in edited if name not in stopped]
-        if (stopped, refilling, edited) != (self.stopped, self.refilling, self.edited):
-            self.stopped, self.refilling, self.edited = stopped, refilling, edited
+        if (stopped, resyncing, edited) != (self.stopped, self.resyncing, self.edited):
+            self.stopped, self.resyncing, self.edited = stopped, resyncing, edited
             for group in self._groups.values():
                 group.wake()  # A replica that hibernates cannot say that it is incomplete.
                 port.changed(group.number)
-        faulty, is_current = refilling | stopped, self.has_replayed(self._groups[CONTROL])
+        faulty, is_current = resyncing | stopped, self.has_replayed(self._groups[CONTROL])
         if is_current:
-            self._is_returning = bool(edited) and (self._is_returning or bool(refilling))
+            self._is_returning = bool(edited) and (self._is_returning or bool(resyncing))
         if faulty != self._reported and is_current:
             for plugin in [plugin for plugin in faulty if plugin not in self._reported]:
                 wish = f"{faulty[plugin].failure.text}; asking the leader for its state"

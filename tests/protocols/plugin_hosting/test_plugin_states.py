@@ -2,8 +2,8 @@
 
 import pytest
 
-from coterie.protocols.third_party.hosted_machine import HostedMachine
-from coterie.protocols.third_party.states import MISSING, NEXT, RUNNING, STOPPED
+from coterie.protocols.plugin_hosting.hosted_machine import HostedMachine
+from coterie.protocols.plugin_hosting.states import MISSING, NEXT, RUNNING, STOPPED
 
 from support.plugin_engines import Engines
 from support.sales_plugin import Book, Sold, code, raising, save, sell
@@ -52,7 +52,7 @@ def test_nothing_else_can_set_a_state():
         Engines(code()).guest("n2").state = STOPPED
 
 
-def test_a_missing_plugin_stays_so_through_snapshots_and_refills():
+def test_a_missing_plugin_stays_so_through_snapshots_and_resyncs():
     cluster = Engines(code(), journal_bytes=500)
     cluster.restart(nodes=["n2"])
     for _ in range(30):

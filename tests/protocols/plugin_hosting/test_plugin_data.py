@@ -5,14 +5,14 @@ from msgspec.msgpack import encode
 
 from coterie.nodes.engine.assembly import replicas_of
 from coterie.protocols.plugin import Cancel, Command, Failure, Result
+from coterie.protocols.plugin_hosting.faults import PluginError
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
+from coterie.protocols.plugin_hosting.round_trip import RoundTrip
 from coterie.protocols.records import COMMANDS, Configuration, Entry
 from coterie.protocols.replica.commands import CommandCodec, EncodedResult
 from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.replica.restoring import restore
 from coterie.protocols.replica.snapshot import ITEM_BYTES_MAX
-from coterie.protocols.third_party.faults import PluginError
-from coterie.protocols.third_party.replica_plugins import plugins_of
-from coterie.protocols.third_party.round_trip import RoundTrip
 from coterie.protocols.versions import CLUSTER
 
 from support.rows_plugin import Expire, Number, Put, Rows, Table, Unlisted

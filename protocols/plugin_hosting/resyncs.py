@@ -1,6 +1,6 @@
 """A replica on which a plugin does not work asks its peers how theirs are (cluster version 8).
 
-The responses tell whether this node is healthy. The question may also ask for a *refill*: the
+The responses tell whether this node is healthy. The question may also ask for a *resync*: the
 leader appends its state of that plugin to the log, and each replica without an instance takes it as
 its base. That heals a replica whose data is wrong, and it empties a full journal.
 """
@@ -16,7 +16,7 @@ from ..raft.hosting_port import GroupPort, RaftPort
 from .faults import PluginError
 from .hosted_machine import HostedMachine
 from .journal import PIECE_BYTES
-from .replica_plugins import REFILL, Refill
+from .replica_plugins import RESYNC, Resync
 
 ASK_S, VALID_S = 0.5, 3.0
 """How often a replica asks, and how long a question or a response counts."""
@@ -29,7 +29,7 @@ class PluginState(Message, frozen=True, tag=26):
     plugin: str
     applied: int
     is_question: bool
-    can_refill: bool
+    can_resync: bool
     """Its instance runs in this group, and can be saved."""
     is_serving: bool
     """It runs in all of the sender's groups, and the sender has replayed this log."""
@@ -78,7 +78,9 @@ class _Sending:
     index: int = 0
 
 
-class Refills:
+class Resyncs:
+    """Asks and records how the peers' plugins are, and sends the resyncs of a leader."""
+
     def __init__(self, groups: RaftPort) -> None:
         self.peers: dict[tuple[GroupId, str], Peers] = {}
         self._groups = groups
@@ -120,12 +122,12 @@ class Refills:
             sending = _Sending(guest, group.term, None)
         self._sending[key] = sending
         states = self.peers_of(*key).recent(group.port.now())
-        if sending.steps is None and own.can_refill:
-            # An earlier question may have been sent before the last refill arrived.
+        if sending.steps is None and own.can_resync:
+            # An earlier question may have been sent before the last resync arrived.
             if any(one.wants_base and one.applied >= sending.index for one in states.values()):
                 sending.steps = _steps(group, guest)
         elif sending.steps is None and any(one.wants_to_run for one in (own, *states.values())):
-            self._hand_over(group, [node for node in states if states[node].can_refill])
+            self._hand_over(group, [node for node in states if states[node].can_resync])
         if sending.steps is not None and applied >= sending.index:
             try:
                 if (index := next(sending.steps)) is None:
@@ -136,7 +138,7 @@ class Refills:
         return sending.steps is not None and applied >= sending.index
 
     def _hand_over(self, group: GroupPort, nodes: list[NodeId]) -> None:
-        """Only a leader sends refills. It first ends those of other plugins."""
+        """Only a leader sends resyncs. It first ends those of other plugins."""
         others = (one for (number, _), one in self._sending.items() if number == group.number)
         fit = [node for node in nodes if group.is_healthy_voter(node)]
         if fit and not any(one.steps for one in others):
@@ -157,8 +159,8 @@ def _steps(group: GroupPort, guest: HostedMachine) -> Iterator[int | None]:
             while upcoming is not None and size < PIECE_BYTES:
                 batch.append(upcoming)
                 size, upcoming = size + len(upcoming), next(pieces, None)
-            refill = Refill(guest.name, base.head.index, first, batch, upcoming is None)
-            while not (index := group.append(REFILL, refill)):
+            resync = Resync(guest.name, base.info.index, first, batch, upcoming is None)
+            while not (index := group.append(RESYNC, resync)):
                 yield None
             first += len(batch)
             yield index

@@ -4,8 +4,8 @@ import pytest
 
 from coterie.protocols.common.load import cost_of, is_urgent, value_bytes
 from coterie.protocols.plugin import Operation
-from coterie.protocols.third_party.declared import guard_declarations
-from coterie.protocols.third_party.round_trip import MESSAGE_BYTES_MAX
+from coterie.protocols.plugin_hosting.declared import guard_declarations
+from coterie.protocols.plugin_hosting.round_trip import MESSAGE_BYTES_MAX
 from coterie.protocols.traits import declare
 
 

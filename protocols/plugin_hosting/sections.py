@@ -12,8 +12,8 @@ from .. import features
 from ..replica.replica import Replica
 from ..replica.snapshot import Header, Section
 from .faults import PluginError
-from .journal import STATE, Base, Head, Journal
-from .saving import Saver, head_of, keys_and_responses
+from .journal import STATE, Base, BaseInfo, Journal
+from .saving import Saver, info_of, keys_and_responses
 
 JOURNAL = "/journal/"
 """Before a plugin's name, the section of a snapshot that has its journal."""
@@ -27,7 +27,7 @@ class Sections:
         self._replica = replica
         self._received: list[bytes] = []
         """The plugin's chunks in a snapshot, which a follower must store unchanged."""
-        self._received_journal = Base(Head())
+        self._received_journal = Base(BaseInfo())
         self._is_plain = True
         """Whether the replica has the idempotency keys and stored responses of the base."""
 
@@ -37,7 +37,7 @@ class Sections:
     def on_saved(self) -> None:
         self._is_plain = True
 
-    def on_refilled(self) -> None:
+    def on_resynced(self) -> None:
         self._is_plain = False
 
     def capture(self, journal: Journal, saver: Saver | None, to_compare: bool) -> list[Section]:
@@ -76,10 +76,10 @@ class Sections:
     def take_base(self, header: Header, version: int, has_state: bool) -> Base:
         """Return the base that a complete snapshot has given."""
         base = self._received_journal
-        self._received_journal = Base(Head())
+        self._received_journal = Base(BaseInfo())
         if self._is_plain:
             logged_code = dict(header.fingerprints).get(self._name, b"")
-            base.head = head_of(self._replica, version, logged_code)
+            base.info = info_of(self._replica, version, logged_code)
             for chunk in self._received:
                 base.add(STATE, chunk)
             for kind, data in keys_and_responses(self._replica, self._name, has_state):

@@ -12,11 +12,11 @@ from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import FinishUpgrade, RemoveMember
 from coterie.protocols.plugin import Failure, Migration, Operation, StateMachine
+from coterie.protocols.plugin_hosting.checksums import Checksums, History
+from coterie.protocols.plugin_hosting.faults import HistoryChanged
+from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.records import COMMANDS
 from coterie.protocols.registry import builtin
-from coterie.protocols.third_party.checksums import Checksums, History
-from coterie.protocols.third_party.faults import HistoryChanged
-from coterie.protocols.third_party.replica_plugins import plugins_of
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION, since, unsupported
 
 from support.plugin_engines import NODES, Engines
@@ -169,7 +169,7 @@ def test_a_harmless_edit_needs_no_ceremony():
     for node in NODES:
         cluster.restart(code(b"new", result=Longer), nodes=[node])
         assert sell(cluster, 0).before == 8
-    assert all(engine.host.code.should_lead() for engine in cluster.engines.values())
+    assert all(engine.hosted.code.should_lead() for engine in cluster.engines.values())
     cluster.assert_equal()
 
 
@@ -182,7 +182,7 @@ def test_unchanged_or_unchecked_code_is_never_refused(options):
 
 
 @pytest.mark.slow
-def test_a_lost_disk_is_refilled_while_the_plugin_is_stopped():
+def test_a_lost_disk_is_resynced_while_the_plugin_is_stopped():
     cluster = Engines(code(), snapshot_operations=0)
     sell(cluster, 8), sell(cluster, 0)
     leader = cluster.engines[cluster.leader(1)]

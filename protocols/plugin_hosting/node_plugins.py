@@ -15,9 +15,9 @@ from . import faults
 from .code_in_force import CodeInForce
 from .guard import FaultLog, Gate, Guard
 from .hosted_machine import HostedMachine
-from .refills import Peers, PluginState, Refills
 from .replica_plugins import plugins_of
-from .states import LOADING, REFILLED, RUNNING
+from .resyncs import Peers, PluginState, Resyncs
+from .states import LOADING, RESYNCED, RUNNING
 
 SAVE_PAUSE_S = 5.0
 """Between the attempts of a plugin whose `snapshot` raises."""
@@ -31,7 +31,7 @@ class Lack(NamedTuple):
     peers: Sequence[NodeId] = ()
 
 
-class PluginHost:
+class NodePlugins:
     """Runs the third-party plugins of all replicas on one node."""
 
     def __init__(self, groups: RaftPort) -> None:
@@ -42,8 +42,8 @@ class PluginHost:
         """Gives a failure while the disk is full or slow. The engine replaces it."""
         self.faults = FaultLog(lambda: self._port.now(), lambda *line: self._port.warn(*line))
         self._groups = groups
-        self._refills = Refills(groups)
-        self.code = CodeInForce(groups, self._refills.is_wanted)
+        self._resyncs = Resyncs(groups)
+        self.code = CodeInForce(groups, self._resyncs.is_wanted)
         self._watched = dict.fromkeys(groups)
         """The groups that need attention without a new entry."""
         self._save_at = 0.0
@@ -94,9 +94,9 @@ class PluginHost:
         saves = now >= self._save_at
         if saves:
             self._save_at = now + SAVE_PAUSE_S
-        for number, plugin in list(self._refills.peers):
+        for number, plugin in list(self._resyncs.peers):
             if number not in self._groups or plugin not in self._groups[number].replica.machines:
-                self._refills.forget(number, plugin)
+                self._resyncs.forget(number, plugin)
         for group in groups:
             for guest in plugins_of(group.replica).guests.values():
                 self._review(group, guest, saves)
@@ -108,7 +108,7 @@ class PluginHost:
 
     def _review(self, group: GroupPort, guest: HostedMachine, saves: bool) -> None:
         key, instance = (group.number, guest.name), guest.instance
-        if guest.state is REFILLED and self.code.wants_to_run(guest.fault):
+        if guest.state is RESYNCED and self.code.wants_to_run(guest.fault):
             guest.resume()
         elif guest.saver and guest.save_fault and saves:
             guest.saver.save()
@@ -116,24 +116,24 @@ class PluginHost:
         may_drop_inputs = not _has_journals(group) and self.code.has_replayed(group)
         is_busy = guest.step(may_drop_inputs)
         if guest.instance is not instance:
-            self._refills.forget(*key)
+            self._resyncs.forget(*key)
             group.wake()
             group.port.changed(group.number)
         is_unwell = guest.state is not RUNNING or guest.name in self.code.stopped
         if is_unwell and _has_journals(group):
             self._ask(group, guest)
-        elif key in self._refills.peers:
-            self._refills.peers[key].once_faulty.clear()
-            if not self._refills.peers[key].recent(group.port.now()):
-                self._refills.forget(*key)
-        if key in self._refills.peers and self.refusing() is None:
-            is_busy |= self._refills.send(group, guest, self._state(group, guest))
-        if is_busy or is_unwell or guest.save_fault or key in self._refills.peers:
+        elif key in self._resyncs.peers:
+            self._resyncs.peers[key].once_faulty.clear()
+            if not self._resyncs.peers[key].recent(group.port.now()):
+                self._resyncs.forget(*key)
+        if key in self._resyncs.peers and self.refusing() is None:
+            is_busy |= self._resyncs.send(group, guest, self._state(group, guest))
+        if is_busy or is_unwell or guest.save_fault or key in self._resyncs.peers:
             self._watched[group.number] = None
         self.is_busy |= is_busy
 
     def _ask(self, group: GroupPort, guest: HostedMachine) -> None:
-        self._refills.ask(group, self._state(group, guest, is_question=True))
+        self._resyncs.ask(group, self._state(group, guest, is_question=True))
         peers, now, fault = self._peers(group, guest), group.port.now(), guest.fault
         has_replayed = self.code.has_replayed(group)
         peers.replayed_at = min(peers.replayed_at, now) if has_replayed else FOREVER
@@ -166,7 +166,7 @@ class PluginHost:
             guest.name,
             group.replica.applied,
             is_question,
-            can_refill=runs and guest.save_fault is None,
+            can_resync=runs and guest.save_fault is None,
             is_serving=runs and not is_faulty and self.code.has_replayed(group),
             is_faulty=is_faulty or guest.code is None,
             is_edited=self._is_edited(guest),
@@ -180,7 +180,7 @@ class PluginHost:
         group = self._groups.get(state.group)
         guest = plugins_of(group.replica).guests.get(state.plugin) if group else None
         if group and guest and sender in group.members:
-            self._refills.on_state(sender, state, self._port.now())
+            self._resyncs.on_state(sender, state, self._port.now())
             self._watched[state.group] = None
             if state.is_question:
                 self._port.send(sender, self._state(group, guest))
@@ -209,8 +209,8 @@ class PluginHost:
         group, now = self._groups[number], self._port.now()
         if not _has_journals(group):
             return self.code.has_successor(plugin, number)
-        peers = self._refills.peers_of(number, plugin)
-        if self.code.may_refill(fault) and self._has_source(number, plugin):
+        peers = self._resyncs.peers_of(number, plugin)
+        if self.code.may_resync(fault) and self._has_source(number, plugin):
             return True
         is_served = any(state.is_serving for state in peers.recent(now).values())
         is_possible = is_served or peers.is_awaited(len(group.members), now)
@@ -257,18 +257,18 @@ class PluginHost:
                 continue
             elif not is_proven and self._peers(group, guest).is_awaited(len(group.members), now):
                 yield Lack(guest.name)
-            elif self.code.may_refill(fault):
+            elif self.code.may_resync(fault):
                 if self._has_source(group.number, guest.name):
                     yield Lack(guest.name)
             elif serving := self._still_serving(group, guest, fault):
                 yield Lack(guest.name, fault, serving)
 
     def _peers(self, group: GroupPort, guest: HostedMachine) -> Peers:
-        return self._refills.peers_of(group.number, guest.name)
+        return self._resyncs.peers_of(group.number, guest.name)
 
     def _has_source(self, group: GroupId, plugin: str) -> bool:
-        states = self._refills.peers_of(group, plugin).recent(self._port.now())
-        return any(state.can_refill for state in states.values())
+        states = self._resyncs.peers_of(group, plugin).recent(self._port.now())
+        return any(state.can_resync for state in states.values())
 
     def _unwell(self) -> Iterator[tuple[GroupPort, HostedMachine]]:
         for group in self._groups.values():
@@ -285,7 +285,7 @@ class PluginHost:
             "unsaved_plugins": [[name, one.summary] for name, one in unsaved.items()],
             "plugin_errors": {name: one.words for name, one in (unsaved | stopped).items()},
             "edited_plugins": self.code.edited,
-            "resyncing_plugins": list(self.code.refilling),
+            "resyncing_plugins": list(self.code.resyncing),
         }
 
 

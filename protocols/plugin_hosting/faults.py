@@ -24,7 +24,7 @@ PLUGIN_STOPPED = "plugin stopped"
 
 TEXT_MAX = 500
 
-_BUILT_IN = __name__.removesuffix("third_party.faults")
+_BUILT_IN = __name__.removesuffix("plugin_hosting.faults")
 _UNSURE = "; it may have taken effect"
 _PUBLIC_PART = re.compile(r"plugin '[^']*' failed in [^:]*: \w*")
 
@@ -40,7 +40,7 @@ class Diverged(Exception):
 class PluginError(UnsupportedVersion):
     """A plugin has failed at the entry `index`, or else 0. It keeps no frame of the plugin."""
 
-    needs_refill = False
+    needs_resync = False
     """The code may be right: this replica differs, or other code has served that entry."""
 
     def __init__(self, plugin: str, where: str, error: BaseException, index: int = 0) -> None:

@@ -53,7 +53,7 @@ from .replay import Replay
 from .round_trip import encode
 from .saving import Saver
 from .sections import Sections
-from .states import LOADING, MISSING, NEXT, REFILLED, RUNNING, STOPPED, Event, State
+from .states import LOADING, MISSING, NEXT, RESYNCED, RUNNING, STOPPED, Event, State
 
 
 class HostedMachine(StateMachine):
@@ -197,7 +197,7 @@ class HostedMachine(StateMachine):
         if not replica.moment.supports(features.REMOVABLE_PLUGINS):
             raise fault from error
         is_edited = instance.index > 0 and instance.history.is_edited()
-        fault.needs_refill = isinstance(error, Diverged) or is_edited
+        fault.needs_resync = isinstance(error, Diverged) or is_edited
         is_difference = isinstance(error, Diverged | HistoryChanged)
         may_be_transient = self._state is RUNNING and not is_difference
         self.fault = fault
@@ -217,13 +217,13 @@ class HostedMachine(StateMachine):
             self._stop(self.instance, error)
 
     def blame_data(self) -> None:
-        """Ask for a refill, because wrong data can make right code raise. It works only once."""
+        """Ask for a resync, because wrong data can make right code raise. It works only once."""
         if self.fault is not None and not self._has_blamed_data:
-            self.fault.needs_refill = True
+            self.fault.needs_resync = True
             self._has_blamed_data = True
 
     def resume(self) -> None:
-        """Load the base that a refill has brought."""
+        """Load the base that a resync has brought."""
         self._load_again(Event.RESUMED)
 
     def _drop_instance(self) -> None:
@@ -241,7 +241,7 @@ class HostedMachine(StateMachine):
 
     def _begin_load(self) -> None:
         if self.code is not None:
-            instance = Instance(self.code, self._replica, self.journal.base.head)
+            instance = Instance(self.code, self._replica, self.journal.base.info)
             self._loading = self._load_steps(instance)
 
     def load(self) -> None:
@@ -277,13 +277,13 @@ class HostedMachine(StateMachine):
         self.saver = Saver(self.name, instance, self._replica, self._on_saved, self._on_save_failed)
         self._on(Event.REPLAYED)
 
-    def refill(self, base: Base) -> None:
+    def resync(self, base: Base) -> None:
         """Take a leader's base in place of all earlier data."""
         if self._has_instance() or not self.journal.rebase(base):
             return
         if self._state is STOPPED:
-            self._on(Event.REFILL_ARRIVED)
-        self._sections.on_refilled()
+            self._on(Event.RESYNC_ARRIVED)
+        self._sections.on_resynced()
         self._has_retried = False
         self._replica.needs_snapshot = True  # A restart must not replay what went wrong.
 
@@ -325,7 +325,7 @@ class HostedMachine(StateMachine):
 
     def restore_position(self, header: Header) -> None:
         """Begin to load the snapshot, which is now complete."""
-        version = self.journal.base.head.version
+        version = self.journal.base.info.version
         base = self._sections.take_base(header, version, has_state=not self.is_stateless())
         self.journal = Journal(base, self.journal.bytes_max)
         self.fault = None
@@ -397,6 +397,6 @@ class HostedMachine(StateMachine):
         assert (self._state is RUNNING) == (self.instance is not None) == (self.saver is not None)
         assert (self._state is LOADING) == (self._loading is not None)
         assert (self._state is MISSING) == (self.code is None)
-        assert self.fault is not None or self._state not in (STOPPED, REFILLED)
+        assert self.fault is not None or self._state not in (STOPPED, RESYNCED)
         if self.instance is not None and self.instance.machine is not None:
             self.instance.machine.check()

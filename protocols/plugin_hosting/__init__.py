@@ -1,0 +1,20 @@
+"""Runs third-party plugins, so that what one computes, raises or stores affects no other.
+
+Read `docs/design/plugins.md` first, and then `states.py`.
+
+In a replica, behind `replica/hosting.py`:
+
+- `replica_plugins.py`: the enabled plugins, each a `HostedMachine`.
+- `hosted_machine.py`: runs, stops and loads one plugin, as the table in `states.py` says.
+- `journal.py`: a plugin's data, in a form that needs none of its code.
+- `instance.py`: runs the plugin's code on that data. `checksums.py` records what it computes.
+- `saving.py` makes a journal's base from an instance, and `replay.py` an instance from a journal.
+- `sections.py`: a plugin's parts of a replica's snapshot.
+
+In a node, behind `node_plugins.py`, which reaches Raft only through `raft/hosting_port.py`:
+
+- `guard.py`: runs the plugin's event methods. `plugin_time.py` serves its deadlines.
+- `declared.py`: guards the functions that its messages declare.
+- `code_in_force.py`: which node may serve while the nodes have different code.
+- `resyncs.py`: replicas that have stopped a plugin ask their peers, and get its state.
+"""
