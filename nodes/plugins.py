@@ -40,7 +40,7 @@ def installed(node: NodeConfiguration | None = None, *, external: bool = False) 
         )
     theirs: list[Any] = discover(entry_points(group="coterie.protocols"))
     for plugin in theirs:
-        guard_declarations(getattr(plugin, "messages", ()))
+        guard_declarations(getattr(plugin, "name", ""), getattr(plugin, "messages", ()))
         if getattr(plugin, "checks_history", True):
             with suppress(OSError, AttributeError, ValueError):  # It has no files, or is frozen.
                 plugin.__fingerprint__ = fingerprint(type(plugin))

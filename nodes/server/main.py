@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
+import signal
 
 import uvloop
 
@@ -18,8 +21,19 @@ from ..system import use_one_heap, use_small_stacks
 from .bootstrap_files import SecondCluster
 from .out_of_memory import exit_out_of_memory, is_out_of_memory
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
+from .stall_alarm import StallAlarm
 
 EXIT_FAULT, EXIT_DATA = 1, 65
+
+
+def _end_start(number: int, frame: object) -> None:
+    """Exit on a signal that comes before the node serves, and so has nothing to hand over.
+
+    An exception would not do: while a plugin loads, it would count as that plugin's fault.
+    """
+    logs.log(logs.info, "stop", reason="received a signal while starting", exit_code=128 + number)
+    logging.shutdown()
+    os._exit(128 + number)
 
 
 def run(configuration: NodeConfiguration) -> int:
@@ -28,9 +42,17 @@ def run(configuration: NodeConfiguration) -> int:
     use_small_stacks()
     logs.configure(configuration.name, configuration.log_level, configuration.log_format)
 
+    for number in (signal.SIGTERM, signal.SIGINT):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, _end_start)
+
     async def serve() -> int:
+        loop = asyncio.get_running_loop()
         try:
-            return await NodeProcess(configuration, asyncio.get_running_loop()).run()
+            with StallAlarm() as alarm:
+                process = NodeProcess(configuration, loop)
+                alarm.watch(loop)
+                return await process.run()
         except Exception as error:
             if is_out_of_memory(error):
                 exit_out_of_memory()

@@ -14,6 +14,7 @@ In a replica, behind `replica/hosting.py`:
 In a node, behind `node_plugins.py`, which reaches Raft only through `raft/hosting_port.py`:
 
 - `guard.py`: runs the plugin's event methods. `plugin_time.py` serves its deadlines.
+- `running_code.py`: names the plugin in whose code a node is stuck.
 - `declared.py`: guards the functions that its messages declare.
 - `code_in_force.py`: which node may serve while the nodes have different code.
 - `resyncs.py`: replicas that have stopped a plugin ask their peers, and get its state.

@@ -14,9 +14,15 @@ from ..traits import ITEMS, READY, RENEWALS, UNDO, URGENT, VALUE_BYTES
 from .round_trip import MESSAGE_BYTES_MAX
 
 
-class _Guarded:
-    def __init__(self, function: Callable[..., Any], convert: Callable[[Any], Any]) -> None:
-        self._function, self._convert = function, convert
+class GuardedFunction:
+    """One declared function of the plugin `name`."""
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], convert: Callable[[Any], Any]
+    ) -> None:
+        self.name = name
+        self._function = function
+        self._convert = convert
 
     def __call__(self, *arguments: Any) -> Any:
         try:
@@ -31,7 +37,7 @@ def _as_size(found: Any) -> int:
     return min(max(0, int(found)), MESSAGE_BYTES_MAX)
 
 
-def guard_declarations(messages: Iterable[type]) -> None:
+def guard_declarations(name: str, messages: Iterable[type]) -> None:
     tables: list[tuple[dict[type, Any], Callable[[Any], Any]]] = [
         (ITEMS, _as_size),
         (VALUE_BYTES, _as_size),
@@ -42,5 +48,5 @@ def guard_declarations(messages: Iterable[type]) -> None:
     ]
     for kind in messages:
         for table, convert in tables:
-            if callable(function := table.get(kind)) and type(function) is not _Guarded:
-                table[kind] = _Guarded(function, convert)
+            if callable(function := table.get(kind)) and type(function) is not GuardedFunction:
+                table[kind] = GuardedFunction(name, function, convert)

@@ -46,6 +46,7 @@ class Instance:
     """`machine` is None in a group in which the plugin has no state."""
 
     def __init__(self, code: Installed, replica: Replica, info: BaseInfo) -> None:
+        self.name = code.name
         self.machine: Any = None
         self.version = info.version
         self.history = History(code.fingerprint, info.logged_code)

@@ -141,7 +141,7 @@ PARTS = {
         "*plugin examples/test_sortedset.py simulation/test_waiting_calls.py",
         """*/plugin_hosting/ */waits.py protocols/hooks.py bench/verification/plugin clients/plugin
         docs/plugins.md examples/*/coterie_ nodes/fingerprint.py nodes/*plugin
-        protocols/plugin.py protocols/waiting.py""",
+        nodes/server/stall_alarm.py protocols/plugin.py protocols/waiting.py""",
     ),
     "examples": Part("examples/", "examples/ docs/fastapi.md"),
     # One protocol.

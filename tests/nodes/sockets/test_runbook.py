@@ -38,8 +38,11 @@ sudo() {
             test -e $root/active || { touch $root/active; service & } ;;
         "systemctl disable --now coterie")
             touch $root/stopping
+            kill_at=$(($(date +%s) + TimeoutStopSec))
             while test -e $root/active; do
-                pid=$(cat $root/pid 2>/dev/null) && rm -f $root/pid && kill $pid || sleep 0.02
+                pid=$(cat $root/pid 2>/dev/null) && rm -f $root/pid && kill $pid && ending=$pid ||
+                    sleep 0.02
+                test $(date +%s) -le $kill_at || kill -9 $ending 2>/dev/null || :
             done
             rm $root/stopping ;;
         "$BIN/pip install --dry-run "*) ;;
@@ -236,6 +239,35 @@ def test_the_ways_back_from_a_plugin_that_stops(site):
     site.run(remove)
     assert "coterie plugin enable tallies" in count(1, code=1)
     site.run("coterie snapshot save new.backup; coterie snapshot restore new.backup --data c")
+    site.check_and_write()
+
+
+def test_the_way_back_from_a_plugin_that_never_returns(site):
+    for name, loop in (("fixed", ""), ("faulty", "        while count.amount == 13: pass\n")):
+        (site.directory / name).mkdir()
+        module = install("tallies", "Tallies", site.directory / name) / "coterie_tallies.py"
+        line = "        total = self"
+        module.write_text(module.read_text().replace(line, loop + line))
+    site.setup += "upgrade_node() { rm -rf $1/release; cp -r $WHEEL $1/release; }\n"
+
+    def count(amount, code=0):
+        call = f"Client(timeout=5).call('tallies', Count('a', {amount}), key='a').total"
+        imports = "from coterie import Client; from coterie_tallies import Count"
+        return site.run(
+            f'PYTHONPATH=fixed:$PYTHONPATH $PYTHON -Pc "{imports}; print({call})"', code
+        )
+
+    def reports():
+        logs = [(site.directory / node / "log").read_text() for node in NODES]
+        return sum("in the code of the plugin 'tallies'" in log for log in logs)
+
+    site.run("WHEEL=faulty; for node in $NODES; do upgrade_node $node; start_node $node; done")
+    site.run("coterie member wait")
+    site.check_and_write()
+    count(1), count(13, code=1)
+    until(lambda: reports() >= 2, "the reports of a majority", 60)
+    site.run("WHEEL=fixed\n" + SCRIPTS["A plugin never returns"])
+    assert count(1) == "15\n"
     site.check_and_write()
 
 

@@ -19,7 +19,7 @@ def message(**traits):
     class Declared(Operation, frozen=True, tag=0):
         pass
 
-    guard_declarations([Declared])
+    guard_declarations("declared", [Declared])
     return Declared()
 
 
