@@ -73,6 +73,9 @@ class Node:
         )
         self.chores.begin()
 
+    def time(self):
+        return 0.0
+
     def call_later(self, delay, callback):
         self.timers.append(callback)
         return SimpleNamespace(cancel=self.timers.clear)
