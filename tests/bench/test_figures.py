@@ -142,7 +142,8 @@ def test_a_set_that_names_its_own_origin_is_measured_alone(load, measure):
 
 def test_the_runs_of_a_figure_are_apart_and_four_are_too_few(load, measure):
     invoke(measure)
-    assert len(set(measure.ran[: len(measure.ran) // 5])) == len(set(measure.ran))
+    commands = set(measure.ran)
+    assert set(measure.ran[: len(commands)]) == commands
     stored = json.loads((path := measure.ROOT / "out.json").read_text())
     [(command, rounds)] = stored["sets"]["crowd"].items()
     rounds.pop()
@@ -194,8 +195,8 @@ def test_every_part_is_rendered(load, measure):
     assert "0.90 (0.90-0.90) for puts" in text  # with keys
     assert "| 0.70 cores (0.70-0.70) | 32 KiB (32-32) | 0 |" in text
     assert "800 (800-800) reading clients" in text
-    assert "0.50 GiB (0.50-0.50) of disk" in text
-    assert "| Restoring it, and starting all nodes | 60 s (60-60) |" in text
+    assert "0.50 GiB of disk" in text  # `aged` runs once.
+    assert "| Restoring it, and starting all nodes | 60 s |" in text
 
 
 def test_the_chart_shows_a_longer_time_as_slower(load, measure):

@@ -178,3 +178,10 @@ def side_by_side(*functions: Callable[[], object]) -> None:
     for thread in threads:
         thread.join(DEADLINE_S)
         assert not thread.is_alive()
+
+
+def holds_for(seconds, condition):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        assert condition()
+        time.sleep(0.01)

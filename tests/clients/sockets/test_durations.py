@@ -74,6 +74,7 @@ def test_every_duration_may_be_a_timedelta(cluster):
         with call(queue, "consume", print, retry_delay=MINUTE):
             call(queue, "worker", retry_delay=[INSTANT, MINUTE])(print).stop()
         queue.delete()
+        call(c.queue(f"{name}-empty"), "join")
 
         with c.topic(name).subscribe() as messages:
             c.topic(name).publish(b"news")
@@ -84,5 +85,6 @@ def test_every_duration_may_be_a_timedelta(cluster):
         assert call(cache, "set", "b", b"") and call(cache, "add", "c", b"")
         assert call(cache, "touch", "a") and call(cache, "incr", "d")
         assert call(cache, "replace", "a", b"")
+        assert call(cache, "cas", "a", b"new", cache.get_with_meta("a").version)
         assert call(cache, "memoize")(abs)(-1) == 1 and cache.clear() == 5
     assert called == {(n, a) for n, a, _ in public_methods() if not n.startswith("Async")}

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -14,7 +13,7 @@ import coterie
 from coterie.nodes.server import stall_alarm
 
 from support.ports import find_free
-from support.processes import until
+from support.processes import holds_for, until
 
 pytestmark = pytest.mark.slow
 
@@ -130,7 +129,8 @@ def test_a_pause_is_no_stall(node):
     node.start()
     node.call()
     node.process.send_signal(signal.SIGSTOP)
-    time.sleep(stall_alarm.FIRST_ALARM_S + 2 * stall_alarm.PERIOD_S)  # The pause is the fault.
+    pause_s = stall_alarm.FIRST_ALARM_S + 2 * stall_alarm.PERIOD_S
+    holds_for(pause_s, lambda: node.process.poll() is None)
     node.process.send_signal(signal.SIGCONT)
     node.call()
     node.process.terminate()

@@ -14,7 +14,7 @@ import pytest
 import coterie
 
 from support.clusters import new_cluster
-from support.processes import until
+from support.processes import holds_for, until
 from support.worker_jobs import Options
 from support.worker_sites import MODULES, framework_of, sites
 
@@ -39,13 +39,6 @@ def framework(request):
 def site_on(framework, tmp_path):
     with sites(framework, tmp_path) as site_on:
         yield site_on
-
-
-def holds_for(seconds, condition):
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        assert condition()
-        time.sleep(0.01)
 
 
 def has_async_jobs(site):
