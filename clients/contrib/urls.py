@@ -112,7 +112,7 @@ class PerUrl(Generic[T]):
         return self._made.get(key) or self._made.setdefault(key, self._make(url))
 
     def forget(self, made: T) -> None:
-        """Make a new object for the next caller. Those that have this one can go on."""
+        """Drop a shared object, so that the next caller gets a new one. It stays usable."""
         for key, value in list(self._made.items()):
             if value is made:
                 self._made.pop(key, None)

@@ -157,8 +157,10 @@ class _Reader:
         self.torn = (start, len(self.data.rstrip(b"\0")) - start)
 
     def _buffer(self, length: int) -> int:
-        """Make `_piece` hold `length` bytes from the segment's offset, or all that are left. Return
-        where they begin in it."""
+        """Load the next `length` bytes into `_piece`, and return their position in it.
+
+        At the end of the segment, it loads those that are left.
+        """
         offset = self.segment.offset
         if offset + length > self._base + len(self._piece):
             sector = offset // ROOM
@@ -173,7 +175,7 @@ class _Reader:
         return self._piece[start : start + WORD.size]
 
     def _next_head(self) -> tuple[int, int] | None:
-        """The `_head` at the segment's offset."""
+        """Parse the header of the batch at the segment's offset. None if it is not valid."""
         start = self._buffer(HEAD)
         return _head(self._piece, start, self.segment.seed, self._base)
 

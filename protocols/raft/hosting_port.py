@@ -74,7 +74,7 @@ class GroupPort:
         return any(peer.incomplete for peer in self._group.voting_peers)
 
     def has_ready_voter(self) -> bool:
-        """Whether a voter that can serve all of that data has lately responded to this leader."""
+        """Whether another voter could take over: it can serve, and has lately responded."""
         complete = (peer for peer in self._group.voting_peers if not peer.incomplete)
         return any(self._group.turn.is_recent(peer.last_contact_beat) for peer in complete)
 

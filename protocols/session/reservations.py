@@ -52,7 +52,7 @@ class Reservations:
         self.unreserved_bytes = 0
         """What each client may have in flight without a reservation. 0 means any amount."""
         self.waits = 0
-        """A counter."""
+        """How often a client has had to wait for room."""
         self._reservations: OrderedDict[ClientId, _Reservation] = OrderedDict()
         """Ordered by expiry."""
         self._modest, self._large, self._slow = self._lines = _Line(1), _Line(1), _Line(0.5)

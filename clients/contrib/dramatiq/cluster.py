@@ -36,8 +36,9 @@ def finishing() -> Any:
 
 
 def call(function: Callable[[], T], *, may_wait: bool = True) -> T:
-    """Make a call that is safe to repeat. Outside a worker, an outage raises `ConnectionFailed`.
+    """Call `function`, and in a worker repeat it until an outage is over.
 
+    `function` must be safe to repeat. Outside a worker, an outage raises `ConnectionFailed`.
     Dramatiq logs a middleware's error and then acks. So an error fails the finishing message.
     """
     message = finishing()

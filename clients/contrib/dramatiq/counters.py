@@ -87,7 +87,10 @@ class Counter:
         self._next_at = time.monotonic() + random.random() * self._spread_s
 
     def _on_collision(self, batch: list[Update], took_s: float) -> None:
-        """Spread the next attempts. A larger batch yields less, because it shares a lost `cas`."""
+        """Lengthen the random pause between attempts, after another process has written first.
+
+        A larger batch pauses less, because one `cas` serves all its updates.
+        """
         least_s = SPREAD_ATTEMPTS * took_s / len(batch)
         grown_s = self._spread_s * SPREAD_GROWTH ** (1 / len(batch))
         # A limiter stays busy, so a process that kept yielding would never get its turn.

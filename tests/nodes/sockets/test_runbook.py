@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -187,6 +188,12 @@ def test_upgrade_from_the_first_release_which_has_no_keys_or_config_file(site):
     site.check_and_write()
 
 
+def add_to_tally(site, amount, code=0):
+    call = f"Client(timeout=5).call('tallies', Count('a', {amount}), key='a').total"
+    imports = "from coterie import Client; from coterie_tallies import Count"
+    return site.run(f'PYTHONPATH=fixed:$PYTHONPATH $PYTHON -Pc "{imports}; print({call})"', code)
+
+
 def test_the_ways_back_from_a_plugin_that_stops(site):
     section = next(text for text in SECTIONS if text.startswith("A plugin stops"))
     uninstall = """for node in $NODES; do
@@ -203,12 +210,7 @@ def test_the_ways_back_from_a_plugin_that_stops(site):
     site.setup += "PLUGIN=tallies PACKAGE=coterie-tallies\n"
     site.setup += "upgrade_node() { rm -rf $1/release; cp -r $WHEEL $1/release; }\n"
 
-    def count(amount, code=0):
-        call = f"Client(timeout=5).call('tallies', Count('a', {amount}), key='a').total"
-        imports = "from coterie import Client; from coterie_tallies import Count"
-        return site.run(
-            f'PYTHONPATH=fixed:$PYTHONPATH $PYTHON -Pc "{imports}; print({call})"', code
-        )
+    count = partial(add_to_tally, site)
 
     site.run("WHEEL=faulty; for node in $NODES; do upgrade_node $node; start_node $node; done")
     site.run("coterie member wait")
@@ -250,12 +252,7 @@ def test_the_way_back_from_a_plugin_that_never_returns(site):
         module.write_text(module.read_text().replace(line, loop + line))
     site.setup += "upgrade_node() { rm -rf $1/release; cp -r $WHEEL $1/release; }\n"
 
-    def count(amount, code=0):
-        call = f"Client(timeout=5).call('tallies', Count('a', {amount}), key='a').total"
-        imports = "from coterie import Client; from coterie_tallies import Count"
-        return site.run(
-            f'PYTHONPATH=fixed:$PYTHONPATH $PYTHON -Pc "{imports}; print({call})"', code
-        )
+    count = partial(add_to_tally, site)
 
     def reports():
         logs = [(site.directory / node / "log").read_text() for node in NODES]
