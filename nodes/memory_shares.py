@@ -54,6 +54,8 @@ class Shares(NamedTuple):
     superseded_state: int
     """An allowance for snapshots and backups in progress: their buffers, and the replaced values
     that they still need. Large requests wait while snapshots are behind."""
+    plugin_outlines: int
+    """What third-party plugins keep of their operations. Their groups take snapshots."""
     http_uploads: int
     """Request bodies. Further ones stay in their sockets."""
     http_slow_uploads: int
@@ -81,7 +83,8 @@ _LEAST_AND_MOST_MIB = {
     "body_cache": (2, 16),
     "cached_lines": (2, 100),
     "idempotency_records": (1, 768),
-    "superseded_state": (12, 16),
+    "superseded_state": (11, 16),
+    "plugin_outlines": (1, 32),
     "http_uploads": (3, 64),
     "http_slow_uploads": (2, 256),
     "http_batch_reads": (4, 64),

@@ -72,17 +72,19 @@ def replicas_of(
     digest_operations: int = DIGEST_OPERATIONS,
     committed: Versions = (),
     journal_bytes: int = JOURNAL_BYTES,
+    has_disk: bool = False,
 ) -> Replicas:
     """An empty replica collection that creates state machines from these plugins.
 
-    `committed` are the cluster's latest known versions.
+    `committed` are the cluster's latest known versions. With `has_disk`, an engine runs the
+    replicas, and can read their snapshots and logs.
     """
     ours = [plugin for plugin in plugins if not is_removable(plugin.name)]
     theirs = {plugin.name: Installed(plugin) for plugin in plugins if is_removable(plugin.name)}
     commands = CommandCodec({plugin.name: plugin.messages for plugin in ours})
     migrations = Migrations(plugins, versions_of(plugins))
     migrations.foresee(committed)
-    hosting = partial(ReplicaPlugins, theirs, migrations, journal_bytes)
+    hosting = partial(ReplicaPlugins, theirs, migrations, journal_bytes, has_disk)
     return Replicas(partial(machines_of, ours), commands, digest_operations, migrations, hosting)
 
 
@@ -114,7 +116,9 @@ def assemble(
     With `supported`, the node claims these versions in place of its own, as an older release would.
     """
     committed = _committed_versions(recovered.get(CONTROL) or GroupState())
-    replicas = replicas_of(plugins, settings.digest_operations, committed, journal_bytes)
+    replicas = replicas_of(
+        plugins, settings.digest_operations, committed, journal_bytes, has_disk=True
+    )
     held = [group for group, state in recovered.items() if state.held]
     for group in sorted({CONTROL, *held}):
         replica = replicas[group] = replicas.make(group)
@@ -163,6 +167,7 @@ def assemble(
             settings.repair_s,
         )
         raft.hosted.avoids_leading = placement.avoids_leading
+        hosted.code.gone = placement.gone
         engine.postponed_moves = placement.room.postponed
         placement.room.size_of = lambda group: _size_of(replicas[group])
     if sessions := named.pop(SESSIONS, None):

@@ -33,6 +33,7 @@ from .reasons import (
     plugin_fault,
     plugin_loading,
     plugin_missing,
+    plugin_outdated,
     unresponsive_peers,
 )
 
@@ -238,6 +239,9 @@ class HealthMonitor:
             yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
         yield from (plugin_missing(self._node, plugin) for plugin in self._hosted.missing())
         lacks = {lack.plugin: lack for lack in self._hosted.lacks(now, self._proven)}
+        for plugin in self._hosted.outdated():
+            lacks.pop(plugin, None)
+            yield plugin_outdated(self._node, plugin)
         for plugin, fault, peers in lacks.values():
             if fault is None:
                 yield plugin_loading(self._node, plugin)

@@ -225,6 +225,12 @@ def plugin_fault(node: str, plugin: str, cause: str, step: str, peers: Sequence[
     return Reason(Cause.PLUGIN_FAULT, message, f"restart no other node; {step}")
 
 
+def plugin_outdated(node: str, plugin: str) -> Reason:
+    message = f"{node} has outdated code for the plugin {plugin}, because it has missed a rollout"
+    step = f"install the same packages as on the other nodes, and restart {node}"
+    return Reason(Cause.PLUGIN_FAULT, message, step)
+
+
 def plugin_loading(node: str, plugin: str) -> Reason:
     message = f"{node} is loading the plugin {plugin}, or asks its peers for it"
     return Reason(Cause.PLUGIN_RESYNC, message, WAIT)

@@ -61,6 +61,7 @@ class Buffers:
         self.sockets.set_memory(shares.unsent_output, shares.publications)
         self.raft.set_memory(shares.log_tail, shares.replication)
         self.engine.bodies.store.unwritten_max = shares.unwritten_bodies
+        self.engine.hosted.outline_share_bytes = shares.plugin_outlines
         # Clients remember this limit, and a restart comes without notice. So both assume a full
         # pool. A restart replays the log before it uses the other buffers.
         when_full = self._when_full = shares_of(self.budget.available)

@@ -161,7 +161,7 @@ class SnapshotTasks:
         while (stream := self._next()) is not None:
             try:
                 chunk = next(stream.stream, None)
-            except PluginError:  # Only before cluster version 8. The log keeps its entries.
+            except PluginError:  # The log keeps its entries until a later attempt succeeds.
                 self._give_up(stream)
                 continue
             if chunk is None:

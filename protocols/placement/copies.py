@@ -36,6 +36,7 @@ UNREADABLE_S = 30.0
 """How long a copy waits for one read of a body file, including its repair."""
 
 _BUSY = Failure(Code.BUSY, f"{COPIES_MAX} backups are running on this node; retry later")
+_PREPARING = Failure(Code.BUSY, "the leader is reading a plugin's data from disk; retry later")
 _GONE = Failure(Code.STALE_REQUEST, "the backup stream was interrupted; start it again")
 
 
@@ -131,7 +132,7 @@ class Copies:
         """Return the next piece. Call it only after a read round has confirmed our leadership."""
         try:
             return self._read(client, name, piece, now)
-        except PluginError:  # only before cluster version 8
+        except PluginError:  # The next attempt gets the plugin's journal instead.
             if client in self._copies:
                 self._close(client)
             return _GONE
@@ -141,6 +142,8 @@ class Copies:
             if not self._groups.can_snapshot(name[0]):
                 text = f"a plugin does not work on the leader of group {name[0]}"
                 return Failure(Code.BUSY, f"{text}; fix it, or run 'coterie upgrade finish'")
+            if not self._groups.prepare_snapshot(name[0]):
+                return _PREPARING
             if client in self._copies:
                 self._close(client)
             elif len(self._copies) >= COPIES_MAX:

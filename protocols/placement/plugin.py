@@ -264,6 +264,11 @@ class PlacementPlugin(Replicated):
             self._propose(row.node, removal)
         return Failure(Code.BUSY, f"the dead member {row.node} is removed to make room; retry")
 
+    def gone(self) -> list[NodeId]:
+        """The members that are dead, or would be with a spare node. Only group 0's leader knows."""
+        assert self._groups is not None
+        return [*self._table().dead, *self._long_silent(self._groups.live())]
+
     def _long_silent(self, live: Sequence[NodeId]) -> list[NodeId]:
         return [node for node in self._repair.long_silent(self.port.now()) if node not in live]
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from ..plugin import Failure, Internal, StateMachine
+from ..plugin import Command, Failure, Internal, StateMachine
 from .faults import HistoryChanged
 
 CHECKSUMS = "/checksums"
@@ -40,6 +40,11 @@ class Checksums(Internal, frozen=True, tag=0):
     plugin: str
     fingerprint: bytes
     entries: dict[int, ByField]
+
+
+def checksums_of(command: Command) -> Checksums:
+    encoded: Any = command.operations[0]
+    return msgspec.msgpack.decode(encoded, type=Checksums)
 
 
 class History:

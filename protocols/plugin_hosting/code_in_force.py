@@ -5,6 +5,7 @@ only while a peer may have other code.
 
 Old and edited code may each acknowledge what the other cannot replay. So the code of group 0's last
 checksums is *in force*, and that changes only when all members have passed their logs with another.
+A dead member is not waited for. If it returns, its code is outdated (`outdated.py`).
 
 - A node with other code only follows, and thereby checks its code, until no peer is left to lead in
   its place. If it cannot replay an entry, it stops the plugin.
@@ -17,13 +18,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from .. import features
-from ..plugin import CONTROL, GroupId
+from ..plugin import CONTROL, GroupId, NodeId
 from ..raft.hosting_port import GroupPort, RaftPort
 from ..versions import Versions, is_removable
 from .checksums import CHECKSUMS, Checksums, History
 from .faults import PLUGIN_STOPPED, PluginError
+from .outdated import Outdated
 from .replica_plugins import ReplicaPlugins, plugins_of
-from .states import LOADING
+from .states import LOADING, READING
 
 
 class CodeInForce:
@@ -46,6 +48,9 @@ class CodeInForce:
         self._reported: dict[str, PluginError] = {}
         self._is_wanted = is_wanted
         self._recovered = {number: group.last_index for number, group in groups.items()}
+        self.outdated = Outdated(groups[CONTROL])
+        self.gone: Callable[[], list[NodeId]] = list
+        """Gives the dead members. The node's assembly replaces it."""
 
     @property
     def _control(self) -> ReplicaPlugins:
@@ -73,7 +78,8 @@ class CodeInForce:
         return self._control.is_edited(plugin) and self._is_wanted(number, plugin)
 
     def may_serve(self, plugin: str, number: GroupId) -> bool:
-        group, control = self._groups[number], self._control
+        group = self._groups[number]
+        control = self._control
         if plugin in self.stopped or not plugins_of(group.replica).is_running(plugin):
             return False
         is_checked = group.replica.moment.supports(features.CHECKSUMS)
@@ -99,12 +105,14 @@ class CodeInForce:
     def has_replayed(self, group: GroupPort) -> bool:
         """Whether a replica has applied the log that it started with, and is near its leader."""
         recovered = min(self._recovered.get(group.number, 0), group.last_index)
-        is_loading = any(one.state is LOADING for one in plugins_of(group.replica).guests.values())
+        guests = plugins_of(group.replica).guests.values()
+        is_loading = any(one.state in (LOADING, READING) for one in guests)
         return group.is_near_leader() and not is_loading and group.replica.applied >= recovered
 
     def offered(self, supported: Versions, in_force: Versions) -> Versions:
         """Old code cannot return once a version has risen, so the new must first pass the logs."""
-        offered, has_replayed = dict(supported), all(map(self.has_replayed, self._groups.values()))
+        offered = dict(supported)
+        has_replayed = all(map(self.has_replayed, self._groups.values()))
         for name, version in in_force:
             has_passed = has_replayed and name not in self.stopped and name not in self.resyncing
             if has_passed and name in self.edited:
@@ -115,7 +123,8 @@ class CodeInForce:
 
     def classify(self, faults: Iterable[PluginError]) -> None:
         """`faults` are those of all replicas on this node."""
-        control, port = self._control, self._groups[CONTROL].port
+        control = self._control
+        port = self._groups[CONTROL].port
         stopped: dict[str, PluginError] = {}
         resyncing: dict[str, PluginError] = {}
         for fault in faults:
@@ -123,11 +132,15 @@ class CodeInForce:
         edited = [name for name in control.installed if control.is_edited(name)]
         edited = [name for name in edited if name not in stopped]
         if (stopped, resyncing, edited) != (self.stopped, self.resyncing, self.edited):
-            self.stopped, self.resyncing, self.edited = stopped, resyncing, edited
+            self.stopped = stopped
+            self.resyncing = resyncing
+            self.edited = edited
             for group in self._groups.values():
                 group.wake()  # A replica that hibernates cannot say that it is incomplete.
                 port.changed(group.number)
-        faulty, is_current = resyncing | stopped, self.has_replayed(self._groups[CONTROL])
+        faulty = resyncing | stopped
+        is_current = self.has_replayed(self._groups[CONTROL])
+        self.outdated.review(self._groups[CONTROL], is_current)
         if is_current:
             self._is_returning = bool(edited) and (self._is_returning or bool(resyncing))
         if faulty != self._reported and is_current:
@@ -151,7 +164,7 @@ class CodeInForce:
             return
         only_changes_code = is_stateless and history.is_edited()
         item = _code_item(plugin, history.fingerprint)
-        if only_changes_code and not self._groups.is_offered_by_all(item):
+        if only_changes_code and not self._groups.is_offered_by_all(item, self.gone()):
             return
         if group.append(CHECKSUMS, Checksums(plugin, history.fingerprint, new)):
             history.appended = (group.term, group.replica.applied)

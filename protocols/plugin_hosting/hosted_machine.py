@@ -4,6 +4,9 @@ Every input goes to the journal, and then to the instance. An error there *stops
 instance is dropped, and the journal goes on, as it does on a node without the plugin. To *load* is
 to replay the journal on a new instance. `states.py` lists when each of these happens.
 
+The journal of a running plugin is on disk (`plugin_data.py`). It is read back when the plugin
+stops, or when a snapshot is due and the instance cannot be saved.
+
 Before cluster version 8, no snapshot is taken while the plugin cannot be saved, so the log has
 every input. A journal that overflows there drops its inputs, and a new base or a restart makes it
 whole again.
@@ -29,9 +32,10 @@ from ..plugin import (
     SessionId,
     StateMachine,
 )
+from ..raft.hosting_port import GroupPort
 from ..replica.replica import Replica, free
 from ..replica.snapshot import Header, Section
-from . import faults
+from . import faults, sections
 from .checksums import Checksums
 from .faults import SKIPPED, Diverged, HistoryChanged, PluginError
 from .instance import Installed, Instance
@@ -45,15 +49,14 @@ from .journal import (
     EndEntry,
     EndSession,
     Input,
-    Journal,
     Undo,
     context_of,
 )
+from .plugin_data import PluginData
 from .replay import Replay
 from .round_trip import encode
 from .saving import Saver
-from .sections import Sections
-from .states import LOADING, MISSING, NEXT, RESYNCED, RUNNING, STOPPED, Event, State
+from .states import LOADING, MISSING, NEXT, READING, RESYNCED, RUNNING, STOPPED, Event, State
 
 
 class HostedMachine(StateMachine):
@@ -64,11 +67,11 @@ class HostedMachine(StateMachine):
     """
 
     def __init__(
-        self, name: str, code: Installed | None, replica: Replica, journal: Journal
+        self, name: str, code: Installed | None, replica: Replica, data: PluginData
     ) -> None:
         self.name = name
         self.code = code
-        self.journal = journal
+        self.data = data
         self.instance: Instance | None = None
         self.saver: Saver | None = None
         self.fault: PluginError | None = None
@@ -76,11 +79,14 @@ class HostedMachine(StateMachine):
         """Whether the replica has data of this plugin that no code has seen here."""
         self._state = MISSING if code is None else LOADING
         self._replica = replica
-        self._sections = Sections(name, replica)
+        self._received = sections.StoredBase(name)
         self._loading: Iterator[None] | None = None
         self._may_drop_inputs = False
         self._is_entry_changed = False
         self._has_retried = False
+        self._will_retry = False
+        self._wants_journal = False
+        """Whether a snapshot waits for the journal of a running plugin."""
         self._has_blamed_data = False
         self._begin_load()
         self.load()
@@ -94,8 +100,14 @@ class HostedMachine(StateMachine):
     def _on(self, event: Event) -> None:
         self._state = NEXT[self._state, event]  # type: ignore[assignment]
 
-    def _has_instance(self) -> bool:
-        return self._state in (LOADING, RUNNING)
+    def is_loading_or_running(self) -> bool:
+        """A plugin that awaits its second try counts as loading."""
+        return self._state in (LOADING, RUNNING) or self._will_retry
+
+    def needs_turns(self) -> bool:
+        """Whether `step` has work to do without a new entry."""
+        has_journal = self.data.journal is not None
+        return self._state is not RUNNING or has_journal or self._wants_journal
 
     # --- inputs ---
 
@@ -104,12 +116,12 @@ class HostedMachine(StateMachine):
 
     def apply_once(self, command: Command, moment: Moment, operation: Any) -> Result:
         key = command.keys.get(moment.sequence) if command.keys else None
-        index, window = self._replica.applied, self._window_of(command)
-        return self._apply(Apply(index, context_of(moment), operation, window, key))
+        window = self._window_of(command)
+        return self._apply(Apply(self._replica.applied, context_of(moment), operation, window, key))
 
     def _apply(self, one: Apply) -> Result:
-        if self._may_drop_inputs and (self.save_fault or not self._has_instance()):
-            self.journal.drop_excess()
+        if self._may_drop_inputs and (self.save_fault or not self.is_loading_or_running()):
+            self.data.drop_excess(one.index)
         result = self._run(one)
         self.has_skipped |= self.instance is None
         return SKIPPED if self.instance is None else result
@@ -126,7 +138,7 @@ class HostedMachine(StateMachine):
             return 0
         one = EndSession(self._replica.applied, context_of(moment), session, limit)
         # Sessions go on ending while a plugin is stopped. Only the earlier ones have called it.
-        is_kept = session <= self.journal.last_number or not self.journal.is_full()
+        is_kept = session <= self.data.last_number or not self.data.is_full()
         return self._run(one, is_kept=is_kept) or 0
 
     def convert(self, version: int) -> None:
@@ -134,15 +146,13 @@ class HostedMachine(StateMachine):
 
     def compare(self, logged: Checksums) -> None:
         self._run(Compare(self._replica.applied, logged))
-        if self.saver:
-            self.saver.confirm()
 
     def end_entry(self, is_boundary: bool, is_own: bool) -> None:
-        is_kept = self._is_entry_changed or (is_boundary and self._has_instance())
+        is_kept = self._is_entry_changed or (is_boundary and self.is_loading_or_running())
         if is_kept or (self.instance is not None and self.instance.history.current):
             self._run(EndEntry(self._replica.applied, is_boundary), None, is_own, is_kept)
         self._is_entry_changed = False
-        self._sections.on_entry()
+        self._received.chunks = []
 
     def _window_of(self, command: Command) -> int:
         return command.session if self._replica.group == CONTROL else command.client
@@ -151,7 +161,7 @@ class HostedMachine(StateMachine):
         self, one: Input, stored: Result | None = None, is_own: bool = False, is_kept: bool = True
     ) -> Any:
         if is_kept:
-            self.journal.add(one)
+            self.data.add(one)
             self._is_entry_changed |= isinstance(one, Change)
         if (instance := self.instance) is None:
             return None
@@ -207,7 +217,15 @@ class HostedMachine(StateMachine):
             assert self.code is not None
             self.code.on_fault(self.name, instance.where, error)
             self._has_retried = True
-            self._load_again(Event.RETRIED)
+            self._will_retry = True
+        self.data.end_replay()
+        self._end_reading()
+
+    def _end_reading(self) -> None:
+        if self._state is READING and self.data.journal is not None:
+            self._on(Event.READ)
+            if self._will_retry:
+                self._load_again(Event.RETRIED)
 
     def stop(self, where: str, error: BaseException, index: int = 0) -> None:
         """Stop a running plugin, for an error that no input has raised."""
@@ -232,16 +250,18 @@ class HostedMachine(StateMachine):
         self.instance = None
         self.saver = None
         self._loading = None
+        self._wants_journal = False
 
     def _load_again(self, event: Event) -> None:
-        if self._state is not MISSING and not self.journal.has_gap():
+        self._will_retry = False
+        if self._state is not MISSING and not self.data.has_gap():
             self._drop_instance()
             self._on(event)
             self._begin_load()
 
     def _begin_load(self) -> None:
-        if self.code is not None:
-            instance = Instance(self.code, self._replica, self.journal.base.info)
+        if self.code is not None and self.data.journal is not None:
+            instance = Instance(self.code, self._replica, self.data.journal.base.info)
             self._loading = self._load_steps(instance)
 
     def load(self) -> None:
@@ -249,20 +269,32 @@ class HostedMachine(StateMachine):
         while self._loading is not None:
             next(self._loading, None)
 
-    def step(self, may_drop_inputs: bool) -> bool:
-        """Do a part of the loading, or of the save that a full journal needs. False at the end.
+    def step(self, group: GroupPort, may_drop_inputs: bool) -> bool:
+        """Do a part of a load, a read or a save. True if the next part can follow at once.
 
         With `may_drop_inputs`, a journal that cannot be saved may overflow until the next step.
         """
         self._may_drop_inputs = may_drop_inputs
+        has_new_snapshot = self.data.note_snapshot(group.snapshot.index if group.snapshot else 0)
+        if self.can_save() or (has_new_snapshot and self.saver and not self.save_fault):
+            self._wants_journal = False
+            self.data.leave_on_disk()
+        is_busy = False
+        if self.data.journal is None and (self._state is READING or self._wants_journal):
+            is_busy = self.data.read(group)
+        self._end_reading()
         if self._loading is not None:
             next(self._loading, None)
-        elif self.saver and self.saver.step(self.journal.is_full()):
-            return True
-        return self._state is LOADING
+        elif self.saver is not None:
+            is_busy |= self.saver.step()
+        return is_busy or self._state is LOADING
 
     def _load_steps(self, instance: Instance) -> Iterator[None]:
-        steps = Replay(self.name, instance, self.storable).steps(self.journal, self._replica)
+        journal = self.data.begin_replay()
+        may_consume = self.data.journal is None
+        steps = Replay(self.name, instance, self.storable).steps(
+            journal, self._replica, may_consume
+        )
         while True:
             try:
                 if next(steps, self) is self:
@@ -274,16 +306,16 @@ class HostedMachine(StateMachine):
         self.instance = instance
         self.fault = None
         self._loading = None
+        self.data.end_replay()
         self.saver = Saver(self.name, instance, self._replica, self._on_saved, self._on_save_failed)
         self._on(Event.REPLAYED)
 
     def resync(self, base: Base) -> None:
         """Take a leader's base in place of all earlier data."""
-        if self._has_instance() or not self.journal.rebase(base):
+        if self.is_loading_or_running() or not self.data.rebase(base, self._replica.applied):
             return
         if self._state is STOPPED:
             self._on(Event.RESYNC_ARRIVED)
-        self._sections.on_resynced()
         self._has_retried = False
         self._replica.needs_snapshot = True  # A restart must not replay what went wrong.
 
@@ -298,36 +330,63 @@ class HostedMachine(StateMachine):
         saver = self.saver
         return saver is not None and saver.is_confirmed(self._replica.applied) and not saver.fault
 
-    def _on_saved(self, base: Base) -> None:
-        if self.journal.rebase(base):
-            self._sections.on_saved()
-            self._has_retried = False
+    def can_snapshot(self) -> bool:
+        """Whether a snapshot is possible, once it is prepared. Earlier releases read no journal."""
+        return self.can_save() or (self._has_journals() and not self.data.has_gap())
+
+    def prepare_snapshot(self) -> bool:
+        """Return whether `sections` may be called now. If not, see to it that it soon may."""
+        if self.can_save() or self.data.journal is not None:
+            return True
+        if self.code is not None and self._state is RUNNING and not self._wants_journal:
+            self._wants_journal = True
+            self.code.on_work(self._replica.group)
+        return False
+
+    def _has_journals(self) -> bool:
+        return self._replica.moment.supports(features.PLUGIN_JOURNALS)
+
+    def _on_saved(self) -> None:
+        self._has_retried = False
 
     def _on_save_failed(self, error: BaseException) -> None:
         """The plugin serves on for as long as its journal has room."""
         assert self.code is not None
         self.code.on_fault(self.name, "snapshot", error)
-        if self.journal.is_full() and self._replica.moment.supports(features.PLUGIN_JOURNALS):
+        if self.data.is_full() and self._has_journals():
+            self._has_retried = True  # The journal is in memory because of an earlier failure.
             self.stop("snapshot", error)
 
     def hash_parts(self, digests: dict[str, bytes]) -> Iterable[bytes]:
         return self.saver.hash_parts(digests) if self.saver else ()
 
     def sections(self, to_compare: bool) -> list[Section]:
-        saver = self.saver if self.can_save() else None
-        return self._sections.capture(self.journal, saver, to_compare)
+        """Without a journal in memory, the chunks may raise `PluginError`."""
+        if to_compare and self._has_journals():
+            return []
+        journal = self.data.journal
+        if self.saver is None or not self.can_save():
+            assert journal is not None, "the snapshot was not prepared"
+            # A follower must store the chunks of a leader's snapshot unchanged.
+            own = self._received.chunks
+            return sections.of_journal(self.name, journal, self.data.last_number, own)
+        chunks = self.saver.chunks() if to_compare else self.saver.save()
+        if journal is None or journal.has_gap() or not self._has_journals():
+            return [(self.name, chunks)]
+        return sections.with_fallback(self.name, chunks, journal.pieces(self.data.last_number))
 
     def restore(self, chunk: bytes) -> None:
-        self._sections.add_chunk(chunk)
+        self._received.add_chunk(chunk)
 
     def restore_piece(self, piece: bytes) -> None:
-        self._sections.add_piece(piece)
+        self._received.add_piece(piece)
 
     def restore_position(self, header: Header) -> None:
         """Begin to load the snapshot, which is now complete."""
-        version = self.journal.base.info.version
-        base = self._sections.take_base(header, version, has_state=not self.is_stateless())
-        self.journal = Journal(base, self.journal.bytes_max)
+        replica = self._replica
+        windows = {} if self.is_stateless() else replica.windows
+        base = self._received.base(header, self.data.version, replica.keyed, windows)
+        self.data.restore(base)
         self.fault = None
         self.has_skipped = any(kind == STATE for kind, _ in base.parts)
         self._load_again(Event.RESTORED)
@@ -348,7 +407,7 @@ class HostedMachine(StateMachine):
 
     def footprint(self) -> int:
         if (one := self.instance) is None:
-            return self.journal.base.size + self.journal.input_bytes()
+            return self.data.journal_bytes()
         return one.ask("footprint", lambda: hook(one.machine, MachineHooks.footprint)())
 
     def deadlines_pending(self) -> bool:
@@ -397,6 +456,7 @@ class HostedMachine(StateMachine):
         assert (self._state is RUNNING) == (self.instance is not None) == (self.saver is not None)
         assert (self._state is LOADING) == (self._loading is not None)
         assert (self._state is MISSING) == (self.code is None)
-        assert self.fault is not None or self._state not in (STOPPED, RESYNCED)
+        assert self.fault is not None or self._state not in (READING, STOPPED, RESYNCED)
+        assert self.data.journal is not None or self._state in (LOADING, RUNNING, READING)
         if self.instance is not None and self.instance.machine is not None:
             self.instance.machine.check()

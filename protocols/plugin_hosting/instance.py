@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from .. import features
 from ..errors import Code
 from ..hooks import MachineHooks, hook
-from ..plugin import CONTROL, Failure, Moment, Plugin, Result
+from ..plugin import CONTROL, Failure, GroupId, Moment, Plugin, Result
 from ..replica.idempotency import KeyedResults
 from ..replica.migrations import machines_of, migrate
 from ..replica.replica import Replica
@@ -40,6 +40,8 @@ class Installed:
         self.fingerprint: bytes = getattr(plugin, "__fingerprint__", None) or b""
         self.messages = RoundTrip(plugin.name, plugin.messages)
         self.on_fault: OnFault = lambda *_: None
+        self.on_work: Callable[[GroupId], object] = lambda _: None
+        """Asks the node for a turn, because the plugin has work in this group."""
 
 
 class Instance:

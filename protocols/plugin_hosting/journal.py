@@ -8,6 +8,7 @@ In a snapshot or a resync it is a sequence of pieces. The first byte of a piece 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TypeAlias
@@ -94,7 +95,7 @@ class EndEntry(Input, tag=5):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_inputs = msgspec.msgpack.Decoder(
+decode_inputs = msgspec.msgpack.Decoder(
     list[Apply | Undo | EndSession | Convert | Compare | EndEntry]
 ).decode
 
@@ -116,6 +117,9 @@ class Base:
         self.info = info
         self.parts: list[tuple[bytes, bytes | bytearray]] = []
         self.size = 0
+        self.is_plain = True
+        """Whether the replica has its idempotency keys and stored responses. A snapshot then needs
+        only the plugin's own chunks."""
 
     def add(self, kind: bytes, data: bytes) -> None:
         self.size += len(data)
@@ -131,67 +135,72 @@ class Base:
 
     def add_piece(self, piece: bytes) -> None:
         self.add(piece[:1], piece[1:])
+        self.is_plain = False
 
     def of_kind(self, wanted: bytes) -> Iterator[bytes]:
         return (bytes(data) for kind, data in self.parts if kind == wanted)
 
-    def pieces(self) -> Iterator[bytes]:
-        return _pieces(self.info, self.parts)
+    def take_state(self) -> Iterator[bytes]:
+        """Remove the plugin's chunks. Each is freed once the next one is asked for."""
+        chunks = deque(data for kind, data in self.parts if kind == STATE)
+        self.parts = [part for part in self.parts if part[0] != STATE]
+        return (bytes(chunks.popleft()) for _ in range(len(chunks)))
 
 
 class Journal:
     """It is full once its inputs take more than `bytes_max`, and more than its base. A gap also
     counts as full, because only a new base closes it."""
 
-    def __init__(self, base: Base, bytes_max: int) -> None:
+    def __init__(self, base: Base, bytes_max: int, dropped_until: int = 0) -> None:
         """`base` may include pages of inputs, as it does after a snapshot's pieces."""
         self.bytes_max = bytes_max
         self._pages = list(base.of_kind(INPUTS))
         """Each begins with the index of its last input."""
         self._open: list[msgspec.Raw] = []
         self._bytes = sum(map(len, self._pages))
-        self._open_bytes = self._last_index = self._dropped_until = 0
+        self._open_bytes = 0
+        self._last_index = 0
+        self._dropped_until = dropped_until
         base.parts = [part for part in base.parts if part[0] != INPUTS]
         base.size -= self._bytes
-        self.base, self.last_number = base, base.info.last_number
+        self.base = base
 
     def add(self, one: Input) -> None:
         data = _encode(one)
         self._open.append(msgspec.Raw(data))
         self._open_bytes += len(data)
         self._last_index = one.index
-        if type(one) is Apply:
-            self.last_number = one.context.number
         if self._open_bytes >= PAGE_BYTES:
             self.pages()
+
+    def extend(self, newer: Journal) -> None:
+        """Append the inputs of another journal."""
+        self.pages().extend(newer.pages())
+        self._bytes += newer.input_bytes()
 
     def pages(self) -> list[bytes]:
         """All inputs so far."""
         if self._open:
             self._pages.append(self._last_index.to_bytes(8, "big") + _encode(self._open))
             self._bytes += len(self._pages[-1])
-            self._open, self._open_bytes = [], 0
+            self._open = []
+            self._open_bytes = 0
         return self._pages
 
     def inputs(self, page: bytes) -> Iterator[Input]:
         """Those that the base lacks. A restore converts a state without a new entry."""
-        inputs, index = _decode_inputs(memoryview(page)[8:]), self.base.info.index
+        inputs = decode_inputs(memoryview(page)[8:])
+        index = self.base.info.index
         return (one for one in inputs if one.index > index or type(one) is Convert)
 
     def input_bytes(self) -> int:
         return self._bytes + self._open_bytes
 
     def is_full(self) -> bool:
-        return self._is_too_long() or self.has_gap()
+        return self.is_too_long() or self.has_gap()
 
-    def _is_too_long(self) -> bool:
+    def is_too_long(self) -> bool:
         return self.input_bytes() > max(self.bytes_max, self.base.size)
-
-    def drop_excess(self) -> None:
-        """Drop all inputs if there are too many. That leaves a gap."""
-        if self._is_too_long():
-            self._dropped_until = int.from_bytes(self.pages()[-1][:8], "big")
-            self._pages, self._bytes = [], 0
 
     def has_gap(self) -> bool:
         """Such a journal must be neither replayed nor stored."""
@@ -203,16 +212,18 @@ class Journal:
         if index < max(self.base.info.index, self._dropped_until):
             return False
         self._pages = [page for page in self.pages() if int.from_bytes(page[:8], "big") > index]
-        self.base, self._bytes = base, sum(map(len, self._pages))
+        self.base = base
+        self._bytes = sum(map(len, self._pages))
         return True
 
-    def pieces(self) -> Iterator[bytes]:
+    def pieces(self, last_number: int) -> Iterator[bytes]:
         """Capture the base and the inputs now."""
-        info = msgspec.structs.replace(self.base.info, last_number=self.last_number)
-        return _pieces(info, [*self.base.parts, *((INPUTS, page) for page in self.pages())])
+        info = msgspec.structs.replace(self.base.info, last_number=last_number)
+        return pieces_of(info, [*self.base.parts, *((INPUTS, page) for page in self.pages())])
 
 
-def _pieces(info: BaseInfo, parts: Iterable[tuple[bytes, bytes | bytearray]]) -> Iterator[bytes]:
+def pieces_of(info: BaseInfo, parts: Iterable[tuple[bytes, bytes | bytearray]]) -> Iterator[bytes]:
+    """Encode a base, or a whole journal, lazily."""
     for kind, data in chain([(INFO, _encode(info))], parts):
         for start in range(0, len(data) or 1, PIECE_BYTES):
             yield (MORE if start else kind) + data[start : start + PIECE_BYTES]

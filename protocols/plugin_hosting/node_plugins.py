@@ -17,10 +17,13 @@ from .guard import FaultLog, Gate, Guard
 from .hosted_machine import HostedMachine
 from .replica_plugins import plugins_of
 from .resyncs import Peers, PluginState, Resyncs
-from .states import LOADING, RESYNCED, RUNNING
+from .states import LOADING, READING, RESYNCED, RUNNING
 
 SAVE_PAUSE_S = 5.0
 """Between the attempts of a plugin whose `snapshot` raises."""
+
+OUTLINE_DIVISOR = 16
+"""Beyond its share, an outline may take this part of the size of its group's snapshot."""
 
 
 class Lack(NamedTuple):
@@ -47,6 +50,8 @@ class NodePlugins:
         self._watched = dict.fromkeys(groups)
         """The groups that need attention without a new entry."""
         self._save_at = 0.0
+        self.outline_share_bytes = FOREVER
+        """For the outlines of all replicas. The server keeps it current."""
 
     def start(self, port: LogPort) -> None:
         """Call it before the plugins start. Its messages travel under Raft's name."""
@@ -56,10 +61,15 @@ class NodePlugins:
         """What the engine runs in place of a plugin."""
         installed = plugins_of(self._groups.replicas[CONTROL]).installed[plugin.name]
         installed.on_fault = self.faults.report
+        installed.on_work = self._on_work
         guard = self.guards[plugin.name] = Guard(
             installed, self._groups.replicas, self.code, self.faults, gate, lambda: self.refusing()
         )
         return guard
+
+    def _on_work(self, group: GroupId) -> None:
+        self._watched[group] = None
+        self.is_busy = True
 
     # --- for Raft ---
 
@@ -111,10 +121,12 @@ class NodePlugins:
         if guest.state is RESYNCED and self.code.wants_to_run(guest.fault):
             guest.resume()
         elif guest.saver and guest.save_fault and saves:
-            guest.saver.save()
+            guest.saver.try_again()
         # A replay keeps all inputs, because the version may have risen later in the log.
         may_drop_inputs = not _has_journals(group) and self.code.has_replayed(group)
-        is_busy = guest.step(may_drop_inputs)
+        is_busy = guest.step(group, may_drop_inputs)
+        if guest.data.outline_bytes() > self._outline_limit(group, guest):
+            group.request_snapshot()
         if guest.instance is not instance:
             self._resyncs.forget(*key)
             group.wake()
@@ -128,9 +140,17 @@ class NodePlugins:
                 self._resyncs.forget(*key)
         if key in self._resyncs.peers and self.refusing() is None:
             is_busy |= self._resyncs.send(group, guest, self._state(group, guest))
-        if is_busy or is_unwell or guest.save_fault or key in self._resyncs.peers:
+        has_work = is_busy or guest.needs_turns() or guest.save_fault
+        if has_work or is_unwell or key in self._resyncs.peers:
             self._watched[group.number] = None
         self.is_busy |= is_busy
+
+    def _outline_limit(self, group: GroupPort, guest: HostedMachine) -> float:
+        """The size at which an outline is replaced by a snapshot. A large snapshot must be rare."""
+        outlines = len(self._groups) * len(group.replica.hosting.guests)
+        share_bytes = min(self.outline_share_bytes / outlines, guest.data.bytes_max)
+        snapshot_bytes = group.snapshot.size if group.snapshot else 0
+        return share_bytes + snapshot_bytes // OUTLINE_DIVISOR
 
     def _ask(self, group: GroupPort, guest: HostedMachine) -> None:
         self._resyncs.ask(group, self._state(group, guest, is_question=True))
@@ -139,7 +159,7 @@ class NodePlugins:
         peers.replayed_at = min(peers.replayed_at, now) if has_replayed else FOREVER
         if group.is_hibernating() and self._is_outdone(group, guest):
             group.wake()  # Otherwise it cannot say that it is incomplete.
-        if fault is None or guest.state is LOADING:
+        if fault is None or guest.is_loading_or_running():
             return
         # If peers applied this new entry, our data may be at fault, and not the code.
         if self.code.is_new(group.number, fault.index) and self._still_serving(group, guest, fault):
@@ -160,7 +180,7 @@ class NodePlugins:
         runs = guest.state is RUNNING
         is_faulty = guest.name in self.code.stopped or guest.fault is not None
         wants_to_run = self.code.wants_to_run(guest.fault)
-        has_no_data = guest.state not in (LOADING, RUNNING)
+        has_no_data = guest.state not in (LOADING, RUNNING, READING)
         return PluginState(
             group.number,
             guest.name,
@@ -170,7 +190,7 @@ class NodePlugins:
             is_serving=runs and not is_faulty and self.code.has_replayed(group),
             is_faulty=is_faulty or guest.code is None,
             is_edited=self._is_edited(guest),
-            wants_base=has_no_data and (wants_to_run or guest.journal.is_full()),
+            wants_base=has_no_data and (wants_to_run or guest.data.is_full()),
             wants_to_run=wants_to_run,
         )
 
@@ -244,6 +264,10 @@ class NodePlugins:
 
     def missing(self) -> list[str]:
         return plugins_of(self._groups.replicas[CONTROL]).missing()
+
+    def outdated(self) -> list[str]:
+        """The plugins whose code was replaced while this node was away."""
+        return self.code.outdated.plugins
 
     def lacks(self, now: float, is_proven: bool) -> Iterator[Lack]:
         """What makes this node unhealthy. Until it `is_proven`, it must hear from its peers."""

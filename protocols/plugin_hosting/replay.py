@@ -18,15 +18,19 @@ class Replay:
     """Runs one journal on one new instance. `storable` gives what a window keeps of a result."""
 
     def __init__(self, name: str, instance: Instance, storable: Callable[[Result], Result]) -> None:
-        self._name, self._instance, self._storable = name, instance, storable
+        self._name = name
+        self._instance = instance
+        self._storable = storable
         self._responses: dict[tuple[int, int], Result] = {}
         """By window and sequence number."""
 
-    def steps(self, journal: Journal, replica: Replica) -> Iterator[None]:
-        instance, base = self._instance, journal.base
+    def steps(self, journal: Journal, replica: Replica, may_consume: bool) -> Iterator[None]:
+        """With `may_consume`, the base is freed as fast as the instance grows."""
+        instance = self._instance
+        base = journal.base
         instance.create()
         if base.info.is_saved:
-            yield from instance.restore(base.of_kind(STATE))
+            yield from instance.restore(base.take_state() if may_consume else base.of_kind(STATE))
         for chunk in base.of_kind(KEYS):
             instance.keys.restore(chunk)
             yield
@@ -45,7 +49,8 @@ class Replay:
         self._install(replica)
 
     def _run(self, one: Input) -> None:
-        instance, responses = self._instance, self._responses
+        instance = self._instance
+        responses = self._responses
         if isinstance(one, Undo):
             place = one.window, one.moment().sequence
             responses[place] = cancelled_response(instance.run(one, responses.get(place)))

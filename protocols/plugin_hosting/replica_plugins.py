@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
@@ -16,11 +16,12 @@ from ..replica.migrations import Migrations, UnsupportedVersion
 from ..replica.replica import Replica
 from ..replica.snapshot import Header
 from ..versions import Versions, cluster_version, is_removable, not_enabled, removals
-from .checksums import CHECKSUMS, Checksums
+from .checksums import CHECKSUMS, checksums_of
 from .faults import Diverged, PluginError
 from .hosted_machine import HostedMachine
 from .instance import Installed
-from .journal import Base, BaseInfo, Journal
+from .journal import Base, BaseInfo
+from .plugin_data import PluginData
 from .sections import JOURNAL
 from .states import RUNNING
 
@@ -46,9 +47,11 @@ class ReplicaPlugins(Hosting):
         installed: Mapping[str, Installed],
         migrations: Migrations,
         journal_bytes: int,
+        has_disk: bool,
         replica: Replica,
     ) -> None:
         self._journal_bytes = journal_bytes
+        self._has_disk = has_disk
         self.guests: dict[str, HostedMachine] = {}
         self.logged_code: dict[str, bytes] = {}
         """The fingerprint in each plugin's last `Checksums`. Replicated."""
@@ -85,10 +88,12 @@ class ReplicaPlugins(Hosting):
 
     def set_versions(self, versions: Versions) -> None:
         replica = self._replica
-        old, new = dict(replica.versions), dict(versions)
+        old = dict(replica.versions)
+        new = dict(versions)
         if old and cluster_version(replica.versions) < features.REMOVABLE_PLUGINS:
             replica.needs_snapshot |= self.has_unskippable_past()
-        before, removed = removals(replica.versions), removals(versions)
+        before = removals(replica.versions)
+        removed = removals(versions)
         self.names = sorted(filter(is_removable, {**self.installed, **old, **new, **removed}))
         guests = {}
         for name in self.names:
@@ -109,7 +114,8 @@ class ReplicaPlugins(Hosting):
     def _at_version(
         self, name: str, guest: HostedMachine | None, versions: Versions
     ) -> HostedMachine:
-        replica, version = self._replica, dict(versions)[name]
+        replica = self._replica
+        version = dict(versions)[name]
         if guest is not None:
             code = guest.code
         else:  # Today's package may not fit the entries before a removal.
@@ -119,8 +125,9 @@ class ReplicaPlugins(Hosting):
         if code is not None:
             self._migrations.require(((name, version),))
         if guest is None:
-            journal = Journal(Base(BaseInfo(replica.applied, version)), self._journal_bytes)
-            return HostedMachine(name, code, replica, journal)
+            empty = BaseInfo(replica.applied, version)
+            data = PluginData(name, empty, self._journal_bytes, self._has_disk)
+            return HostedMachine(name, code, replica, data)
         if version > dict(replica.versions)[name]:
             guest.convert(version)
             # A later fix of `convert` must not run here again.
@@ -129,7 +136,7 @@ class ReplicaPlugins(Hosting):
 
     def apply(self, command: Command) -> list[Result]:
         if command.plugin == CHECKSUMS:
-            logged = msgspec.msgpack.decode(command.operations[0], type=Checksums)  # type: ignore[call-overload]
+            logged = checksums_of(command)
             if guest := self.guests.get(logged.plugin):
                 self.logged_code[logged.plugin] = logged.fingerprint
                 guest.compare(logged)
@@ -142,10 +149,11 @@ class ReplicaPlugins(Hosting):
         return []
 
     def _on_resync(self, resync: Resync) -> None:
-        guest, arrived = self.guests.get(resync.plugin), self._resyncs.pop(resync.plugin, None)
-        index, count, base = (
-            arrived if arrived and resync.first else (resync.index, 0, Base(BaseInfo()))
-        )
+        guest = self.guests.get(resync.plugin)
+        arrived = self._resyncs.pop(resync.plugin, None)
+        if arrived is None or not resync.first:
+            arrived = resync.index, 0, Base(BaseInfo())
+        index, count, base = arrived
         if guest and guest.instance is None and (index, count) == (resync.index, resync.first):
             for piece in resync.pieces:
                 base.add_piece(piece)
@@ -154,7 +162,12 @@ class ReplicaPlugins(Hosting):
             else:
                 self._resyncs[resync.plugin] = index, count + len(resync.pieces), base
 
+    def set_commands(self, commands: Sequence[Command]) -> None:
+        for guest in self.guests.values():
+            guest.data.set_commands(commands)
+
     def end_entry(self, entry: Entry, is_own: bool) -> None:
+        self.set_commands(())
         if self._replica.moment.supports(features.CHECKSUMS):
             # A new leader may have other code, and a configuration may have converted the state.
             is_boundary = entry.term != self._replica.term or entry.kind == CONFIGURATION
@@ -172,17 +185,17 @@ class ReplicaPlugins(Hosting):
 
     def has_unskippable_past(self) -> bool:
         """Before cluster version 6, sessions depended on plugins, which nodes may lack by now."""
-        initial, now = self._migrations.initial, self._replica.moment.cluster_version
+        initial = self._migrations.initial
+        now = self._replica.moment.cluster_version
         had_plugins = any(is_removable(name) for name, _ in initial)
         return had_plugins and cluster_version(initial) < features.REMOVABLE_PLUGINS <= now
 
     def can_snapshot(self) -> bool:
-        """An earlier release cannot read a journal."""
-        has_journals = self._replica.moment.supports(features.PLUGIN_JOURNALS)
-        return all(
-            (has_journals or guest.can_save()) and not guest.journal.has_gap()
-            for guest in self.guests.values()
-        )
+        return all(guest.can_snapshot() for guest in self.guests.values())
+
+    def prepare_snapshot(self) -> bool:
+        prepared = [guest.prepare_snapshot() for guest in self.guests.values()]
+        return all(prepared)
 
     def restore(self, section: str, chunk: bytes) -> bool:
         if guest := self.guests.get(section):

@@ -149,18 +149,21 @@ def _steps(group: GroupPort, guest: HostedMachine) -> Iterator[int | None]:
     """One entry at a time is in flight."""
     assert guest.saver is not None
     with suppress(PluginError):  # It is reported.
-        base, chunks = guest.saver.capture()
-        for _ in chunks:
-            yield 0
-        first, pieces = 0, base.pieces()
+        base_index = group.replica.applied
+        pieces = guest.saver.pieces()
+        first = 0
         upcoming = next(pieces, None)
         while upcoming is not None:
-            batch, size = [], 0
+            batch = []
+            size = 0
             while upcoming is not None and size < PIECE_BYTES:
                 batch.append(upcoming)
-                size, upcoming = size + len(upcoming), next(pieces, None)
-            resync = Resync(guest.name, base.info.index, first, batch, upcoming is None)
-            while not (index := group.append(RESYNC, resync)):
+                size += len(upcoming)
+                upcoming = next(pieces, None)
+            resync = Resync(guest.name, base_index, first, batch, upcoming is None)
+            index = group.append(RESYNC, resync)
+            while not index:
                 yield None
+                index = group.append(RESYNC, resync)
             first += len(batch)
             yield index

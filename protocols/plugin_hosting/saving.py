@@ -1,18 +1,20 @@
-"""Saves a running plugin's state as the next base of its journal, and hashes it for comparisons."""
+"""Captures a running plugin's state for a snapshot or a resync, and hashes it for comparisons."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import chain
 
 from .. import features
-from ..replica.commands import EncodedResult
+from ..replica.commands import EncodedResult, Window
+from ..replica.idempotency import KeyedResults
 from ..replica.replica import Replica
 from ..replica.snapshot import cut
 from .faults import PluginError
 from .instance import Instance
-from .journal import KEYS, RESPONSES, STATE, Base, BaseInfo
+from .journal import KEYS, RESPONSES, STATE, BaseInfo, pieces_of
 from .round_trip import encode
 
 
@@ -24,61 +26,58 @@ class Saver:
         name: str,
         instance: Instance,
         replica: Replica,
-        on_saved: Callable[[Base], None],
+        on_saved: Callable[[], None],
         on_failed: Callable[[BaseException], None],
     ) -> None:
-        self._name, self._instance, self._replica = name, instance, replica
-        self._on_saved, self._on_failed = on_saved, on_failed
         self.fault: PluginError | None = None
         self.is_closed = False
-        self._saving: Iterator[bytes] | None = None
-        self._unconfirmed: Base | None = None
+        self._name = name
+        self._instance = instance
+        self._replica = replica
+        self._on_saved = on_saved
+        self._on_failed = on_failed
+        self._trial: Iterator[bytes] | None = None
 
     def is_confirmed(self, index: int) -> bool:
         """False while the next checksums may still show that edited code is wrong up to here."""
         return not self.is_closed and not self._instance.history.has_unchecked_edit(index)
 
-    def save(self) -> None:
-        """Begin to make a new base in steps."""
-        if self._saving is None:
-            self._saving = self.capture()[1]
+    def try_again(self) -> None:
+        """Begin a save that only shows whether the `fault` has passed."""
+        if self._trial is None:
+            self._trial = self.save()
 
-    def step(self, is_needed: bool) -> bool:
-        """Do a part of a save, or begin one if it is needed. False at the end."""
-        if self._saving is not None:
-            with suppress(PluginError):  # It is reported.
-                if next(self._saving, None) is not None:
-                    return True
-            self._saving = None
-        elif is_needed and self._unconfirmed is None and self.fault is None:
-            self.save()
-        return self._saving is not None
+    def step(self) -> bool:
+        """Do a part of that save. False at the end."""
+        if self._trial is None:
+            return False
+        with suppress(PluginError):  # It is reported.
+            if next(self._trial, None) is not None:
+                return True
+        self._trial = None
+        return False
 
-    def capture(self) -> tuple[Base, Iterator[bytes]]:
-        """The base is complete, and replaces the journal's, once the chunks are exhausted.
-        They may raise `PluginError`."""
-        instance, replica = self._instance, self._replica
-        base = Base(info_of(replica, instance.version, instance.history.logged_code))
+    def save(self) -> Iterator[bytes]:
+        """As `chunks`. Once they are exhausted, the plugin counts as saved."""
         chunks = self.chunks()
-        rest = keys_and_responses(replica, self._name, instance.machine is not None)
 
-        def fill() -> Iterator[bytes]:
-            for chunk in chunks:
-                base.add(STATE, chunk)
-                yield chunk
-            for kind, data in rest:
-                base.add(kind, data)
-            replica.needs_snapshot |= self.fault is not None
-            self._unconfirmed, self.fault = base, None
-            self.confirm()
+        def until_saved() -> Iterator[bytes]:
+            yield from chunks
+            self._replica.needs_snapshot |= self.fault is not None
+            self.fault = None
+            self._on_saved()
 
-        return base, fill()
+        return until_saved()
 
-    def confirm(self) -> None:
-        base = self._unconfirmed
-        if base is not None and self.is_confirmed(base.info.index):
-            self._unconfirmed = None
-            self._on_saved(base)
+    def pieces(self) -> Iterator[bytes]:
+        """Capture a base now, and encode it lazily. The iterator may raise `PluginError`."""
+        instance = self._instance
+        replica = self._replica
+        logged_code = instance.history.logged_code
+        info = BaseInfo(replica.applied, instance.version, logged_code, True, replica.number)
+        state = ((STATE, chunk) for chunk in self.save())
+        windows = replica.windows if instance.machine is not None else {}
+        return pieces_of(info, chain(state, keys_and_responses(self._name, replica.keyed, windows)))
 
     def chunks(self) -> Iterator[bytes]:
         """Capture the machine's state now. Only the iterator raises, and only `PluginError`."""
@@ -109,17 +108,21 @@ class Saver:
 
     def hash_parts(self, digests: dict[str, bytes]) -> Iterable[bytes]:
         """The state, and the results since the last comparison, which depend on the code."""
-        replica, instance = self._replica, self._instance
+        replica = self._replica
+        instance = self._instance
         if instance.machine is None:
             return ()
-        index, history = replica.applied, instance.history
-        results, history.results = history.results, 0
+        index = replica.applied
+        history = instance.history
+        results = history.results
+        history.results = 0
         if not replica.moment.supports(features.PLUGIN_JOURNALS):
             return ()
         # A large state is hashed once in about as many operations as it has rows.
         interval = 1 << instance.size().bit_length()
         is_due = replica.number // interval != replica.digest_at // interval
-        chunks, digest = self.chunks() if is_due else (), blake2b(digest_size=16)
+        chunks = self.chunks() if is_due else ()
+        digest = blake2b(digest_size=16)
 
         def steps() -> Iterator[bytes]:
             with suppress(PluginError):
@@ -140,16 +143,11 @@ def _raising(fault: PluginError) -> Iterator[bytes]:
     raise fault
 
 
-def info_of(replica: Replica, version: int, logged_code: bytes) -> BaseInfo:
-    return BaseInfo(replica.applied, version, logged_code, True, replica.number)
-
-
 def keys_and_responses(
-    replica: Replica, name: str, has_state: bool
+    name: str, keyed: KeyedResults, windows: Mapping[int, Window]
 ) -> Iterator[tuple[bytes, bytes]]:
     """Capture the parts of a base that the replica keeps for the plugin."""
-    keys = replica.keyed.snapshot([name] if name in replica.keyed.tables else [])
-    windows = replica.windows if has_state else {}
+    keys = keyed.snapshot([name] if name in keyed.tables else [])
     copies = [(key, window.responses.copy()) for key, window in windows.items()]
 
     def parts() -> Iterator[tuple[bytes, bytes]]:

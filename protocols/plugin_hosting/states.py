@@ -13,17 +13,19 @@ from ..common.transitions import Transition
 class State(Enum):
     MISSING = "The plugin is enabled, but this node lacks its code. Only a restart changes that"
     LOADING = "A new instance replays the journal, a part in each turn"
-    RUNNING = "The instance is current, and runs each input as it comes"
-    STOPPED = "The code has failed, and its instance is gone"
+    RUNNING = "The instance is current, and runs each input as it comes. The journal is on disk"
+    READING = "The code has failed, and its instance is gone. The node reads the journal from disk"
+    STOPPED = "As READING, but the journal is in memory"
     RESYNCED = "As STOPPED, but the leader's state has replaced the journal's base"
 
 
-MISSING, LOADING, RUNNING, STOPPED, RESYNCED = State
+MISSING, LOADING, RUNNING, READING, STOPPED, RESYNCED = State
 
 
 class Event(Enum):
     REPLAYED = "journal replayed"
     FAILED = "code fails"
+    READ = "journal read"
     RETRIED = "second try"
     RESYNC_ARRIVED = "resync arrives"
     RESUMED = "code is in force"
@@ -35,10 +37,11 @@ TRANSITIONS = (
     Transition(
         [LOADING, RUNNING],
         Event.FAILED.value,
-        [STOPPED],
+        [READING],
         "The code raises, its results differ from the other replicas' or from the logged ones, or"
         " its `snapshot` fails while the journal is full",
     ),
+    Transition([READING], Event.READ.value, [STOPPED], "The whole journal is in memory"),
     Transition(
         [STOPPED],
         Event.RETRIED.value,
@@ -58,7 +61,7 @@ TRANSITIONS = (
         "Only if wrong data stopped the plugin, and this node has the code in force",
     ),
     Transition(
-        [RUNNING, STOPPED],
+        [RUNNING, READING, STOPPED],
         Event.RESTORED.value,
         [LOADING],
         "A replica begins with an empty plugin. It loads it again once it has read its snapshot,"

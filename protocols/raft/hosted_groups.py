@@ -195,6 +195,9 @@ class HostedGroups:
     def can_snapshot(self, group: GroupId) -> bool:
         return self._replicas[group].hosting.can_snapshot()
 
+    def prepare_snapshot(self, group: GroupId) -> bool:
+        return self._replicas[group].hosting.prepare_snapshot()
+
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool:
         """Whether the peer is a voter that responded recently and is nearly caught up."""
         return self._groups[group].is_healthy_voter(node)

@@ -5,25 +5,27 @@ An import contract keeps that code from every other module of Raft.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from ..plugin import GroupId, Internal, NodeId
-from ..records import COMMANDS
+from ..plugin import Command, GroupId, Internal, NodeId
+from ..records import COMMANDS, Entry, Snapshot
 from ..replica.log_plugin import LogPort
 from ..replica.replica import Replica, Replicas, leader_command
 from .consensus import transfer
 from .consensus.state.group import Group, Role
 from .plugin import Raft
+from .snapshotting.snapshots import Snapshots
 
 
 class GroupPort:
     """One group on this node."""
 
-    __slots__ = ("_group", "number")
+    __slots__ = ("_group", "_snapshots", "number")
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, snapshots: Snapshots) -> None:
         self.number = group.group
         self._group = group
+        self._snapshots = snapshots
 
     @property
     def replica(self) -> Replica:
@@ -44,6 +46,28 @@ class GroupPort:
     @property
     def last_index(self) -> int:
         return self._group.log.last_index
+
+    @property
+    def snapshot(self) -> Snapshot | None:
+        """The last one that the log on disk refers to."""
+        return self._group.snapshot
+
+    def read_snapshot(self, offset: int) -> bytes | None:
+        """A piece of `snapshot`. None means: ask again in each turn."""
+        return self._snapshots.own_reads.snapshot(self._group, offset)
+
+    def read_entries(self, first: int) -> Sequence[Entry] | None:
+        """Entries from an applied one after `snapshot`. None means: ask again in each turn."""
+        return self._snapshots.own_reads.entries(self._group, first)
+
+    def unapplied_commands(self, name: str) -> Iterator[Command]:
+        """The commands of one plugin in the entries after the applied one."""
+        for entry in self._group.log.between(self.replica.applied + 1, self.last_index):
+            if entry.kind == COMMANDS and name.encode() in entry.payload:
+                yield from (one for one in self.replica.decode(entry) if one.plugin == name)
+
+    def request_snapshot(self) -> None:
+        self._snapshots.request(self._group)
 
     def is_leader(self) -> bool:
         return self._group.role is Role.LEADER
@@ -106,9 +130,10 @@ class RaftPort(Mapping[GroupId, GroupPort]):
         self.replicas: Replicas = raft.replicas
         self.is_offered_by_all = raft.upgrades.is_offered_by_all
         self._groups = raft.groups
+        self._snapshots = raft.snapshots
 
     def __getitem__(self, number: GroupId) -> GroupPort:
-        return GroupPort(self._groups[number])
+        return GroupPort(self._groups[number], self._snapshots)
 
     def __contains__(self, number: object) -> bool:
         return number in self._groups

@@ -55,6 +55,9 @@ class Hosting:
         unknown = Failure(Code.UNKNOWN_PLUGIN, f"{command.plugin!r} has no state in this group")
         return [unknown] * len(command.operations)
 
+    def set_commands(self, commands: Sequence[Command]) -> None:
+        """Called before an entry's commands are applied, while there are guests."""
+
     def end_entry(self, entry: Entry, is_own: bool) -> None:
         """Called after each entry while there are guests."""
 
@@ -63,6 +66,10 @@ class Hosting:
 
     def can_snapshot(self) -> bool:
         """Always true from cluster version 8."""
+        return True
+
+    def prepare_snapshot(self) -> bool:
+        """Whether a possible snapshot may be taken now. If not, ask again in a later turn."""
         return True
 
     def has_unskippable_past(self) -> bool:

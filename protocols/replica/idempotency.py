@@ -203,9 +203,11 @@ class KeyedResults:
         """Capture these plugins' records now, and encode them lazily."""
         return _chunks({name: list(self.tables[name].records.values()) for name in sorted(plugins)})
 
-    def restore(self, chunk: bytes) -> None:
+    def restore(self, chunk: bytes, only: str | None = None) -> None:
+        """Load a chunk of a snapshot. With `only`, the records of other plugins are left out."""
         plugin, records = _decode_chunk(chunk)
-        self.table_of(plugin).load(records)
+        if only in (None, plugin):
+            self.table_of(plugin).load(records)
 
 
 def _memory(record: Record) -> int:

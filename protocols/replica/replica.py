@@ -166,7 +166,11 @@ class Replica:
             self.keyed.expire(self.moment.time_us)
         replies = []
         if entry.kind == COMMANDS:
-            replies = list(map(self._apply, self.decode(entry) if commands is None else commands))
+            if commands is None:
+                commands = self.decode(entry)
+            if self.hosting.guests:
+                self.hosting.set_commands(commands)
+            replies = list(map(self._apply, commands))
         elif entry.kind == CONFIGURATION:
             self.configure(entry.payload)
         elif entry.payload:

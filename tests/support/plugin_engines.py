@@ -5,6 +5,7 @@ from hashlib import blake2b
 
 from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
+from coterie.nodes.storage.snapshots import BLOCK_BYTES
 from coterie.nodes.storage.wal import Batch
 from coterie.protocols.plugin import Command, Request
 from coterie.protocols.plugin_hosting.faults import PluginError, UnsupportedVersion
@@ -67,7 +68,7 @@ class Engines:
             self.engines[node] = engine = assemble(
                 Identity(0, node, self.incarnations[node]), installed, self.settings,
                 [Member(name, 0, True) for name in self.nodes], replay.groups(), int(node[1:]),
-                lambda replica, snapshot: restore(replica, [self.files[snapshot]]),
+                lambda replica, snapshot: restore(replica, self._blocks(snapshot)),
                 common_versions(versions_of(installed), [((CLUSTER, self.version),)]),
                 journal_bytes=self.journal_bytes,
             )  # fmt: skip
@@ -75,6 +76,10 @@ class Engines:
             self.stops.pop(node, None)
             self._turn(node, engine.start, self.now)
         self.run(turns)
+
+    def _blocks(self, snapshot):
+        data = self.files[snapshot]
+        return (data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES))
 
     def wipe(self, node):
         self.records[node].clear()
@@ -128,7 +133,10 @@ class Engines:
                 case "fetch", (group, first, _):
                     written = [r for r in self.records[node] if type(r) is EntryRecord]
                     log = {r.entry.index: r.entry for r in written if r.group == group}
-                    entries = [log[n] for n in sorted(log) if n >= first and self.keeps_entries]
+                    held = engine.log.groups.get(group)
+                    is_compacted = held and held.snapshot and first <= held.snapshot.index
+                    is_kept = self.keeps_entries or not is_compacted
+                    entries = [log[n] for n in sorted(log) if n >= first and is_kept]
                     inbox.append((engine.log.on_fetched, group, first, entries))
                 case "fetch_snapshot", (group, snapshot, offset, size):
                     data = self.files[snapshot][offset : offset + size]

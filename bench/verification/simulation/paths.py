@@ -19,6 +19,7 @@ PATHS = {
     "plugin_removed": "a plugin was enabled and removed",
     "plugin_edited": "nodes restarted with other code for a plugin",
     "plugin_resync": "a replica with a wrong state of a plugin got the leader's",
+    "plugin_second_try": "a replica rebuilt a plugin from its own disk, after an exception",
     "plugin_unruly": "a plugin raised in any method, and computed at random",
     "plugin_journal": "a replica took a snapshot while a plugin did not run",
     "plugin_absent": "a node ran without a plugin that was enabled",

@@ -115,7 +115,7 @@ class PluginChanges:
                 if guest is None or guest.instance is not None:
                     break
                 is_saved = group.snapshot is not None and group.snapshot.index >= applied
-                if is_saved and not (guest.journal.is_full() and self._can_resync()):
+                if is_saved and not (guest.data.is_full() and self._can_resync()):
                     self._reached.add("plugin_journal")
                     break
                 raft.snapshots.request(group)
@@ -139,7 +139,9 @@ class PluginChanges:
         if self._has_time() and has_checksums and self._edits.random() < 0.6:
             yield from self._edit()
         if self._has_time() and self._has_journals() and self._edits.random() < 0.6:
-            yield from self._resync()
+            yield from self._heal(Diverged(), "plugin_resync")
+        if self._has_time() and self._has_journals() and self._edits.random() < 0.6:
+            yield from self._heal(MemoryError(), "plugin_second_try")
         if self._has_time() and self._random.random() < 0.6:
             self._reached.add("plugin_absent")
             yield from self._install(None)
@@ -159,8 +161,8 @@ class PluginChanges:
         yield from self._install(self._edits.choice((Visitor, TidiedVisitor)))
         yield from self._count()
 
-    def _resync(self) -> Steps:
-        """Stop one replica's plugin, as a comparison does that finds it odd."""
+    def _heal(self, error: Exception, path: str) -> Steps:
+        """Stop one replica's plugin with an error that it must get over by itself."""
         node = self._edits.choice(list(self._cluster.nodes.values()))
         engine = node.engine
         if engine is None or GROUP not in engine.replicas:
@@ -178,14 +180,16 @@ class PluginChanges:
         is_leader = raft.leader(GROUP)[0] == node.name
         if is_leader and not engine.hosted.code.has_successor(NAME, GROUP):
             return  # With a fault of its followers too, the leader rightly fails the calls.
-        guest.stop("a comparison", Diverged(), engine.replicas[GROUP].applied)
+        if is_leader and not isinstance(error, Diverged):
+            return  # Until its successor is elected, it may fail a call.
+        guest.stop("a simulated fault", error, engine.replicas[GROUP].applied)
         raft.groups[GROUP].touch()
         yield from self._count()
         while node.engine is engine and GROUP in engine.replicas:
             if plugins_of(engine.replicas[GROUP]).guests.get(NAME) is not guest:
                 break
             if guest.instance is not None:
-                self._reached.add("plugin_resync")
+                self._reached.add(path)
                 break
             yield None
         yield from self._count()

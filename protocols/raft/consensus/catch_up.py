@@ -43,7 +43,7 @@ def send(group: Group, peer: Progress) -> None:
         known = _term_before(group, peer) is not None
         first = peer.next if known else peer.next - 1
         settings = group.settings
-        if _reserve_read(group, EntriesRead(group.group, first)):
+        if reserve_read(group, EntriesRead(group.group, first)):
             group.turn.port.fetch(group.group, first, settings.append_bytes)
             peer.fetching = first
 
@@ -129,7 +129,7 @@ def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> N
     if sending.state is not STREAM or sending.reading != NEVER or sending.sent >= snapshot.size:
         return
     key = SnapshotRead(group.group, sending.sent, snapshot.digest)
-    if (not under_way or under_way < window) and _reserve_read(group, key):
+    if (not under_way or under_way < window) and reserve_read(group, key):
         group.turn.port.fetch_snapshot(group.group, snapshot, sending.sent, settings.piece_bytes)
         sending.reading = sending.sent
 
@@ -164,7 +164,7 @@ def _on_piece(
         _wait_for_snapshot(group, peer, request)
 
 
-def _reserve_read(group: Group, key: DiskRead) -> bool:
+def reserve_read(group: Group, key: DiskRead) -> bool:
     """Return False if the same disk read, or too many reads, are already pending."""
     pending = group.turn.disk_reads
     if key in pending or len(pending) >= group.settings.fetches:

@@ -103,11 +103,12 @@ class Upgrades:
             if group.replica.versions != committed:
                 _propose(group, committed)
 
-    def is_offered_by_all(self, item: tuple[str, int]) -> bool:
-        """Poll the members, as group 0's leader."""
+    def is_offered_by_all(self, item: tuple[str, int], excused: Collection[NodeId]) -> bool:
+        """Poll the members, as group 0's leader. Those who are `excused` need not respond."""
         control = self._groups[CONTROL]
         reports, silent = self._keep_polling(control, control.turn.beat)
-        return not silent and all(item in one for one in reports.values())
+        have_responded = all(node in excused for node in silent)
+        return have_responded and all(item in one for one in reports.values())
 
     def _keep_polling(
         self, control: Group, beat: int

@@ -21,10 +21,11 @@ from ...replica.snapshot import DamagedSnapshot
 from ..consensus import replication
 from ..consensus.messages import AppendAccepted, InstallSnapshot, SnapshotReceived
 from ..consensus.state.group import Group, Role
-from ..consensus.state.turn import Turn
+from ..consensus.state.turn import EntriesRead, SnapshotRead, Turn
 from . import compaction
 from .digests import Digests
 from .log_memory import LogMemory
+from .own_reads import OwnReads
 from .reclaim import Reclaimer
 from .replay_budget import ReplayBudget
 from .rewriting import Rewriter
@@ -111,6 +112,7 @@ class Snapshots:
         self.released: deque[Iterator[None]] = deque()
         """Discarded replicas, freed one step per turn."""
         self.unloader = Unloader(turn, replicas, self.released)
+        self.own_reads = OwnReads()
         self._pending_drops: list[tuple[WriteNumber, GroupId]] = []
         self._paused_until = -FOREVER
         self.taken = self.installed = self.resumed = 0
@@ -128,7 +130,7 @@ class Snapshots:
     def take(self, group: Group) -> None:
         """Snapshot the group at the entry just applied if possible, otherwise later."""
         group.growth.on_snapshot_taken(group.replica.number)
-        if self._may_save() and self._is_recorded(group):
+        if self._may_save() and self._is_ready(group):
             self._save(group)
         else:
             self.schedule(group)
@@ -146,6 +148,7 @@ class Snapshots:
 
     def advance(self) -> None:
         """At the end of a turn, clean up and start the next scheduled snapshot."""
+        self.own_reads.arrived.clear()
         for number, incoming in list(self.incoming.items()):
             self._reconsider(number, incoming)
         if self._unrecorded:
@@ -176,7 +179,7 @@ class Snapshots:
             if group is None:
                 del self.wanted[number]
                 return
-            if self._is_recorded(group):
+            if self._is_ready(group):
                 del self.wanted[number]
                 self._save(group)
                 return
@@ -191,6 +194,15 @@ class Snapshots:
         return (
             group.growth.recorded_write <= self.turn.durable and group.group not in self._unrecorded
         )
+
+    def _is_ready(self, group: Group) -> bool:
+        """Whether `_save` may be called."""
+        if not self._is_recorded(group):
+            return False
+        incoming = self.incoming.get(group.group)
+        if incoming is not None and incoming.replica is not None:
+            return True
+        return not _awaits_plugin(group)
 
     def _may_save(self) -> bool:
         return self.saving is None and self.turn.port.now() >= self._paused_until
@@ -253,11 +265,13 @@ class Snapshots:
 
     def on_save_failed(self, number: GroupId) -> None:
         """Retry our own snapshot after a pause, and discard a received one."""
-        self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if self.saving == number:
             self.saving = None
         self._captures.pop(number, None)
         group, incoming = self.groups.get(number), self.incoming.get(number)
+        # A plugin's failure says nothing about the disk, so it must not delay other groups.
+        if group is None or not _awaits_plugin(group):
+            self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if incoming is not None and incoming.written:
             self._drop(number)
         elif group is not None:
@@ -351,6 +365,7 @@ class Snapshots:
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
         """Pass entries from our own disk to a group that loads its state again."""
+        self.own_reads.arrived[EntriesRead(number, first)] = entries
         try:
             self.unloader.on_fetched(number, first, entries)
         except DamagedSnapshot as damage:
@@ -360,6 +375,7 @@ class Snapshots:
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
         """As `on_fetched`, for a piece of our own snapshot."""
+        self.own_reads.arrived[SnapshotRead(number, offset, snapshot.digest)] = data
         try:
             self.unloader.on_snapshot_fetched(number, snapshot, offset, data)
         except DamagedSnapshot as damage:
@@ -418,6 +434,12 @@ class Snapshots:
                 f" {cause}; check that all nodes run the same versions of coterie and its plugins"
             )
             self.turn.port.stop(Failure(Code.STATE_DIVERGED, text))
+
+
+def _awaits_plugin(group: Group) -> bool:
+    """Whether a snapshot must wait until a third-party plugin has read its data from disk."""
+    hosting = group.replica.hosting
+    return hosting.can_snapshot() and not hosting.prepare_snapshot()
 
 
 def _appended(group: Group, index: int, round_number: int) -> AppendAccepted:

@@ -38,6 +38,9 @@ class Leader:
     def can_snapshot(self, group):
         return True
 
+    def prepare_snapshot(self, group):
+        return True
+
     def state(self, group, bodies):
         yield from bodies
         yield from ITEMS

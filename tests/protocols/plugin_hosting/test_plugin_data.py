@@ -1,141 +1,225 @@
-"""What a third-party plugin stores can be read back, and its errors are not called damage."""
+"""A running plugin's journal is on disk, and is read back whole when it is needed."""
+
+import gc
+import tracemalloc
 
 import pytest
-from msgspec.msgpack import encode
 
-from coterie.nodes.engine.assembly import replicas_of
-from coterie.protocols.plugin import Cancel, Command, Failure, Result
-from coterie.protocols.plugin_hosting.faults import PluginError
-from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
-from coterie.protocols.plugin_hosting.round_trip import RoundTrip
-from coterie.protocols.records import COMMANDS, Configuration, Entry
-from coterie.protocols.replica.commands import CommandCodec, EncodedResult
-from coterie.protocols.replica.replica import leader_command
-from coterie.protocols.replica.restoring import restore
-from coterie.protocols.replica.snapshot import ITEM_BYTES_MAX
-from coterie.protocols.versions import CLUSTER
+from coterie.protocols.errors import Code
+from coterie.protocols.placement.messages import ReadState, StatePiece
+from coterie.protocols.plugin import Command, Migration
+from coterie.protocols.plugin_hosting.states import READING, RUNNING, STOPPED
+from coterie.protocols.records import COMMANDS, EntryRecord
 
-from support.rows_plugin import Expire, Number, Put, Rows, Table, Unlisted
+from support.plugin_engines import NODES, Engines
+from support.sales_plugin import Book, Sell, Sold, code, raising, save, sell, stopped
+
+MIB = 1 << 20
 
 
-class Members(Result, frozen=True, tag=6):
-    members: set[int]
+class SlowDisks(Engines):
+    """The reads of the nodes in `slow` wait until `release`. Logs keep no tail in memory."""
+
+    def __init__(self, *plugins, **settings):
+        self.slow = []
+        self.held = []
+        super().__init__(*plugins, **{"tail_bytes": 0, "piece_bytes": 64, **settings})
+
+    def _execute(self, node, effects):
+        super()._execute(node, effects)
+        if node in self.slow:
+            inbox = self.inboxes[node]
+            reads = [one for one in inbox if one[0].__name__.endswith("fetched")]
+            self.held += [(node, one) for one in reads]
+            for one in reads:
+                inbox.remove(one)
+
+    def release(self):
+        self.slow = []
+        for node, read in self.held:
+            self.inboxes[node].append(read)
+        self.held = []
+        self.run(200)
 
 
-class Plugin(Rows):
-    messages = (*Rows.messages, Members)
+def follower(cluster):
+    return next(node for node in NODES if node != cluster.leader(1))
 
 
-CODEC = CommandCodec({"rows": Plugin.messages})
-MISTYPED = [Number(None), Number(1.5), Number(1, (1,)), Failure("text")]
+def fail_once(cluster, node):
+    cluster.machine(node).apply = lambda *_: raising(cluster.machine(node))
 
 
-def configuration(version):
-    return encode(Configuration(1, (), ((CLUSTER, version), ("rows", 1))))
+def test_a_restored_plugin_is_in_memory_once_and_never_twice():
+    def restore(book, chunk):
+        book.rows = [*getattr(book, "rows", ()), bytearray(chunk)]
+
+    def snapshot(book):
+        return (bytes([n]) * (MIB // 4) for n in range(64))
+
+    cluster = Engines(code(None, snapshot=snapshot, restore=restore), nodes=("n0",))
+    sell(cluster, 1)
+    save(cluster)
+    gc.collect()
+    tracemalloc.start()
+    try:
+        cluster.restart(code(None, snapshot=snapshot, restore=restore))
+        now, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(cluster.machine("n0").rows) == 64
+    assert 16 * MIB < now <= peak < 22 * MIB
 
 
-def new(version=6):
-    replica = replicas_of([Plugin()]).make(1)
-    replica.configure(configuration(version))
-    return replica
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_second_try_reads_the_disk_while_the_log_goes_on(has_snapshot):
+    cluster = SlowDisks(code())
+    key = (bytes(16), 0)
+    assert sell(cluster, 1, key=key) == Sold(0)
+    if has_snapshot:
+        save(cluster)
+    sell(cluster, 2)
+    cluster.slow = [node := follower(cluster)]
+    assert cluster.guest(node).data.journal is None
+    fail_once(cluster, node)
+    for count in (4, 8, 16):
+        sell(cluster, count)
+    assert cluster.guest(node).state is READING
+    cluster.release()
+    assert cluster.machine(node).total == 31 and cluster.guest(node).data.journal is None
+    assert len(cluster.engines[node].replicas[1].keyed.tables["sales"].records) == 1
+    cluster.assert_equal()
 
 
-def table(replica):
-    return plugins_of(replica).machine("rows")
+def test_an_operation_is_found_among_repeats_and_refused_commands():
+    cluster = SlowDisks(code())
+    group = cluster.engines[cluster.leader(1)].log.groups[1]
+    commands = [
+        Command("sales", 7, 0, 0, 1, [-1], [Sell(64)]),  # It is past its deadline.
+        Command("sales", 7, 0, 0, 10**8, [-1, 50, 50, 51], [Sell(1), Sell(2), Sell(32), Sell(4)]),
+    ]
+    group.clock()
+    group.lead(COMMANDS, group.replica.codec.encode(commands))
+    cluster.run(20)
+    fail_once(cluster, node := follower(cluster))
+    sell(cluster, 8, turns=100)
+    assert cluster.machine(node).total == 15
 
 
-def put(replica, result):
-    table(replica).put = lambda *_: result
-    payload = CODEC.encode([Command("rows", 7, 0, 0, 9, [1], [Put("a")])])
-    return replica.apply(Entry(replica.applied + 1, 1, 0, COMMANDS, payload))[0][0]
+def test_a_snapshot_waits_for_the_journal_and_holds_up_no_other_group():
+    cluster = SlowDisks(code(), partitions=2)
+    sell(cluster, 1)
+    cluster.slow = [node := follower(cluster)]
+    cluster.guest(node).stop("apply", MemoryError())
+    sell(cluster, 2)
+    save(cluster, 1), save(cluster, 2)
+    groups = cluster.engines[node].log.groups
+    assert groups[1].snapshot is None and groups[2].snapshot is not None
+    cluster.release()
+    assert groups[1].snapshot is not None
+    cluster.restart(code())
+    assert cluster.machine(node).total == 3
 
 
-def saved(replica):
-    return list(replica.snapshot(1, 0, b""))
+def test_a_read_begins_again_when_a_snapshot_replaces_its_entries():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    save(cluster)
+    sell(cluster, 2)
+    cluster.slow = [node := follower(cluster)]
+    engine = cluster.engines[node]
+    engine.log.snapshots.schedule(engine.log.groups[1])
+    cluster.run(1)
+    saved = next(one for one in cluster.inboxes[node] if one[0].__name__ == "on_saved")
+    cluster.inboxes[node].remove(saved)
+    fail_once(cluster, node)
+    sell(cluster, 4)
+    cluster.inboxes[node].append(saved)
+    cluster.run(5)
+    cluster.release()
+    assert cluster.machine(node).total == 7
+    assert "unreadable" not in str(cluster.warnings)
 
 
-@pytest.mark.parametrize("version", [5, 6])
-@pytest.mark.parametrize("result", [*MISTYPED, None, Unlisted(), Number(object())])
-def test_a_restored_replica_stays_equal_after_an_invalid_result(version, result):
-    replica, copy = new(version), new(version)
-    put(replica, result)
-    restore(copy, saved(replica))
-    assert saved(copy) == saved(replica)
-    put(replica, result)
-    put(copy, result)
-    assert saved(copy) == saved(replica)
+def test_a_journal_that_cannot_be_read_is_resynced():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    node = follower(cluster)
+    cluster.records[node] = [one for one in cluster.records[node] if type(one) is not EntryRecord]
+    fail_once(cluster, node)
+    sell(cluster, 2, turns=400)
+    assert "unreadable" in str(cluster.warnings) and not cluster.guest(node).data.has_gap()
+    assert cluster.machine(node).total == 3
 
 
-@pytest.mark.parametrize("result", MISTYPED)
-def test_a_result_is_stored_as_older_nodes_store_it_until_the_upgrade(result):
-    for version in (5, 6):
-        put(replica := new(version), result)
-        assert (encode(result) in b"".join(saved(replica))) is (version == 5)
+def test_a_resync_stays_in_memory_until_a_snapshot_has_it():
+    cluster = Engines(code(), digest_operations=4)
+    cluster.machine(node := follower(cluster)).total = 100
+    save(cluster)
+    cluster.engines[node].log.snapshots.saving = 0  # Another group's snapshot takes long.
+    for _ in range(4):
+        sell(cluster, 1)
+    cluster.run(300)
+    assert cluster.machine(node).total == 4
+    fail_once(cluster, node)
+    sell(cluster, 1, turns=50)
+    assert cluster.machine(node).total == 5
+    cluster.engines[node].log.snapshots.saving = None
+    cluster.run(50)
+    assert cluster.guest(node).data.journal is None
 
 
-def test_a_stored_result_does_not_follow_the_state_that_it_shares():
-    put(replica := new(), Number(1, scores := [1.0]))
-    scores.clear()
-    assert put(replica, None) == Number(1, (1.0,))
+def test_a_base_is_read_in_the_version_that_wrote_it():
+    def double(book):
+        book.total *= 2
+        return book
+
+    second = code(None, version=2)
+    second.migrations = {1: Migration(lambda _: Book(), double)}
+    cluster = SlowDisks(code(None))
+    sell(cluster, 8)
+    save(cluster)
+    cluster.restart(second)
+    for total in (17, 18):
+        fail_once(cluster, node := follower(cluster))
+        sell(cluster, 1, turns=100)
+        assert cluster.machine(node).total == total
+        save(cluster)
 
 
-def test_a_mistyped_entry_is_read_as_its_leader_applied_it():
-    (command,) = new().codec.decode(CODEC.encode([leader_command("rows", [Expire(None)])]))
-    assert RoundTrip("rows", Rows.messages).decode(command.operations[0]) == Expire(None)
+@pytest.mark.parametrize("share_bytes", [600, None])
+def test_an_outline_stays_within_its_share(share_bytes):
+    cluster = Engines(code(), nodes=("n0",))
+    if share_bytes:
+        cluster.engines["n0"].hosted.outline_share_bytes = share_bytes
+    for _ in range(200):
+        sell(cluster, 1, turns=4)
+    outline_bytes = cluster.guest("n0").data.outline_bytes()
+    assert (outline_bytes < 2_000) is bool(share_bytes)
+    assert outline_bytes < 200 * 40
 
 
-def test_the_order_of_a_set_in_a_result_is_saved_but_not_compared():
-    replica, other, copy = new(), new(), new()
-    put(replica, result := Members({0, 8}))
-    put(other, result)
-    other.windows[7].responses[1] = EncodedResult(
-        "rows", encode(Members((8, 0)))
-    )  # as another process may order it
-    assert (
-        len({b"".join(one.snapshot(1, 0, b"", to_compare=True)) for one in (replica, other)}) == 1
-    )
-    other.windows[7].responses[1] = EncodedResult("rows", encode(Members((2, 1))))
-    restore(copy, saved(other))
-    assert saved(copy) == saved(other)
-    seen = [put(copy, None)]
-    table(copy).cancel = lambda _, result: seen.append(result)
-    payload = CODEC.encode([Command("rows", 7, 0, 0, 9, [2], [Cancel(1)])])
-    copy.apply(Entry(copy.applied + 1, 1, 0, COMMANDS, payload))
-    assert seen == [Members({1, 2})] * 2
+def test_a_snapshot_that_raises_is_taken_again_at_once_with_the_journal():
+    cluster = SlowDisks(code(None, snapshot=lambda _: {}[1]))
+    sell(cluster, 8)
+    save(cluster)
+    cluster.run(30)
+    assert all(engine.log.groups[1].snapshot for engine in cluster.engines.values())
+    assert cluster.guest("n0").state is RUNNING and not stopped(cluster)
+    cluster.restart(code(None))
+    assert sell(cluster, 0) == Sold(8)
 
 
-def chunks_of(table):
-    yield encode(table.rows)
+def test_a_backup_succeeds_although_a_snapshot_raises():
+    cluster = SlowDisks(code(None, snapshot=lambda _: {}[1]))
+    sell(cluster, 8)
+    attempts = [cluster.call("placement", 1, ReadState(n, 0), turns=30) for n in range(3)]
+    assert [one.code for one in attempts[:2]] == [Code.STALE_REQUEST, Code.BUSY]
+    assert type(attempts[2]) is StatePiece and b"/journal/sales" in attempts[2].data
 
 
-@pytest.mark.parametrize("snapshot", [chunks_of, lambda self: iter(chunks_of(self))])
-def test_a_snapshot_method_that_yields_saves_the_state_of_its_entry(monkeypatch, snapshot):
-    monkeypatch.setattr(Table, "snapshot", snapshot)
-    replica, copy = new(), new()
-    stream = replica.snapshot(1, 0, b"")
-    table(replica).rows["later"] = 1
-    restore(copy, stream)
-    assert not table(copy).rows
-
-
-def test_a_state_in_one_large_chunk_restores():
-    replica, copy = new(), new()
-    table(replica).rows = {"a" * (9 << 20): 1}
-    restore(copy, pieces := saved(replica))
-    assert copy.size() == 1 and max(map(len, pieces)) <= ITEM_BYTES_MAX
-
-
-@pytest.mark.parametrize(
-    ("hook", "broken"),
-    [
-        ("restore", lambda *_: {}[1]),
-        ("restored", lambda _: {}[1]),
-        ("snapshot", lambda _: {}[1]),
-        ("snapshot", lambda _: None),
-        ("snapshot", lambda _: ["text"]),
-    ],
-)
-def test_an_error_in_saving_or_loading_names_the_plugin(monkeypatch, hook, broken):
-    monkeypatch.setattr(Table, hook, broken)
-    with pytest.raises(PluginError, match=f"'rows' failed in {hook}: .*data is intact"):
-        restore(new(5), saved(new(5)))
+def test_a_stopped_plugin_has_its_journal_in_memory():
+    cluster = SlowDisks(code(apply=raising))
+    sell(cluster, 1, turns=200)
+    guests = [cluster.guest(node) for node in NODES]
+    assert all(one.state is STOPPED and one.data.journal.input_bytes() for one in guests)

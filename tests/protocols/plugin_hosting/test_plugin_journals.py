@@ -8,7 +8,7 @@ from coterie.protocols.placement.messages import FinishUpgrade
 from coterie.protocols.plugin import Cancel, Failure, Migration
 from coterie.protocols.plugin_hosting import faults
 from coterie.protocols.plugin_hosting.faults import HistoryChanged
-from coterie.protocols.plugin_hosting.journal import PIECE_BYTES, STATE, Base, BaseInfo
+from coterie.protocols.plugin_hosting.journal import PIECE_BYTES, STATE, Base, BaseInfo, pieces_of
 from coterie.protocols.session.messages import EndSession, OpenSession
 
 from support.plugin_engines import NODES, Engines
@@ -17,6 +17,11 @@ from support.sales_plugin import Book, Sell, Sold, code, limited, raising, save,
 
 def picky(book, moment, sale):
     return raising(book) if sale.count == 3 else Book.apply(book, moment, sale)
+
+
+def input_bytes(guest):
+    journal = guest.data.journal
+    return journal.input_bytes() if journal else 0
 
 
 def assert_compacted(cluster, group=1):
@@ -112,7 +117,7 @@ def test_cancels_and_ended_sessions_reach_the_fix_and_later_sessions_fill_no_jou
     for client in range(10, 50):
         cluster.call("session", 0, EndSession(open_session(cluster, client)), client=client)
     cluster.call("session", 0, EndSession(first))
-    assert cluster.guest(cluster.leader(0), group=0).journal.input_bytes() < 800
+    assert cluster.guest(cluster.leader(0), group=0).data.journal.input_bytes() < 800
     assert_compacted(cluster, 0)
     cluster.restart(code(b"fixed", **methods))
     assert sell(cluster, 0, 0) == Sold(1 + 3 + 100)
@@ -124,7 +129,7 @@ def test_a_journal_stays_bounded_while_the_others_serve(plugins):
     cluster.restart(*plugins, nodes=["n2"])
     for _ in range(100):
         sell(cluster, 1, turns=20)
-        assert all(cluster.guest(node).journal.input_bytes() < 2_000 for node in NODES)
+        assert all(input_bytes(cluster.guest(node)) < 2_000 for node in NODES)
     assert cluster.guest("n2").instance is None
     assert_compacted(cluster)
     cluster.restart(code(), nodes=["n2"])
@@ -133,6 +138,7 @@ def test_a_journal_stays_bounded_while_the_others_serve(plugins):
 
 def test_a_plugin_that_cannot_be_saved_stops_when_its_journal_is_full():
     cluster = Engines(code(snapshot=lambda _: {}[1]), journal_bytes=1_000)
+    save(cluster)
     sold = sum(type(sell(cluster, 1, turns=100)) is Sold for _ in range(25))
     assert 5 < sold < 25 and stopped(cluster) == list(NODES) and not health(cluster)
     assert_compacted(cluster)
@@ -166,14 +172,16 @@ def test_a_plugin_that_stopped_before_the_upgrade_is_saved_after_it():
     assert sell(cluster, 0) == Sold(11)
 
 
-def sell_before_the_upgrade(plugin, on_n2):
+def sell_before_the_upgrade(plugin, on_n2, count=60):
     cluster = Engines(plugin, version=7, journal_bytes=1_000)
     cluster.version = 8
     cluster.restart(plugin)
     cluster.restart(*on_n2, nodes=["n2"])
-    for _ in range(60):
+    save(cluster)
+    for _ in range(count):
         assert type(sell(cluster, 1)) is Sold
-        assert all(cluster.guest(node).journal.input_bytes() < 1_200 for node in NODES)
+        assert all(input_bytes(cluster.guest(node)) < 1_200 for node in NODES)
+        assert all(cluster.guest(node).data.outline_bytes() < 2_000 for node in NODES)
     return cluster
 
 
@@ -189,7 +197,7 @@ def test_a_journal_stays_bounded_before_the_upgrade_and_is_resynced_after_it(plu
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_journal_with_a_gap_is_neither_saved_nor_replayed(restarts):
     unsavable = code(None, snapshot=lambda _: {}[1])
-    cluster = sell_before_the_upgrade(unsavable, [unsavable])
+    cluster = sell_before_the_upgrade(unsavable, [unsavable], count=220)
     cluster.guest("n2").stop("apply", MemoryError())
     cluster.call("placement", 0, FinishUpgrade(8), turns=600)
     assert cluster.machine("n2") is None and stopped(cluster) == list(NODES)
@@ -198,7 +206,7 @@ def test_a_journal_with_a_gap_is_neither_saved_nor_replayed(restarts):
         cluster.restart(unsavable)
         assert_compacted(cluster)
     cluster.restart(code(None))
-    assert sell(cluster, 0) == Sold(60)
+    assert sell(cluster, 0) == Sold(220)
 
 
 @pytest.mark.parametrize("version", [7, 8])
@@ -213,7 +221,12 @@ def test_a_passing_fault_costs_a_retry(version, error):
     sell(cluster, 8)
     assert repeat(cluster, 1, Sell(8)) == Sold(0) and sell(cluster, 0) == Sold(8)
     assert not stopped(cluster) and error.__name__ in str(cluster.warnings)
-    cluster.assert_equal()
+    # Before version 8, the plugin's size schedules the comparisons, and it was briefly unknown.
+    for _ in range(6):
+        sell(cluster, 0)
+    assert not cluster.stops and [cluster.machine(node).total for node in NODES] == [8] * 3
+    if version == 8:
+        cluster.assert_equal()
 
 
 def test_a_plugin_that_cannot_start_or_make_its_machine_stops_alone():
@@ -254,6 +267,7 @@ def test_a_replica_that_raises_because_it_is_odd_is_resynced_once():
     cluster = Engines(code(apply=strict))
     odd = next(node for node in NODES if node != cluster.leader(1))
     for stops in ([], [odd]):
+        sell(cluster, 0)  # Otherwise the snapshot after the resync is still the last one.
         cluster.machine(odd).total = 50
         save(cluster)
         sell(cluster, 1, turns=300)
@@ -341,6 +355,6 @@ def test_the_pieces_of_a_base_keep_its_chunks_apart():
     chunks = [b"", bytes(2 * PIECE_BYTES + 1), b"a"]
     for chunk in chunks:
         base.add(STATE, chunk)
-    for piece in base.pieces():
+    for piece in pieces_of(base.info, base.parts):
         copy.add_piece(piece)
     assert list(copy.of_kind(STATE)) == chunks and copy.info == base.info

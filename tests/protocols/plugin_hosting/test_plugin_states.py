@@ -2,8 +2,12 @@
 
 import pytest
 
+from coterie.nodes.engine.assembly import replicas_of
 from coterie.protocols.plugin_hosting.hosted_machine import HostedMachine
 from coterie.protocols.plugin_hosting.states import MISSING, NEXT, RUNNING, STOPPED
+from coterie.protocols.raft.snapshotting import compaction
+from coterie.protocols.registry import builtin
+from coterie.protocols.replica.restoring import restore
 
 from support.plugin_engines import Engines
 from support.sales_plugin import Book, Sold, code, raising, save, sell
@@ -21,6 +25,17 @@ def a_bug_and_its_fix():
     cluster.restart(code(b"cannot start", __init__=raising))
     cluster.restart(code(b"fixed"))
     assert sell(cluster, 0) == Sold(4)
+
+
+def a_tool_without_a_node():
+    cluster = Engines(code())
+    sell(cluster, 8)
+    save(cluster)
+    replicas = replicas_of([*builtin(), code(b"cannot start", __init__=raising)()])
+    for number, group in cluster.engines["n0"].log.groups.items():
+        replica = replicas.make(number)
+        restore(replica, compaction.stream(group))
+    assert replica.hosting.guests["sales"].state is STOPPED
 
 
 def a_replica_with_wrong_data():
@@ -43,6 +58,7 @@ def test_every_transition_occurs_and_no_other(monkeypatch):
 
     monkeypatch.setattr(HostedMachine, "_on", record)
     a_bug_and_its_fix()
+    a_tool_without_a_node()
     a_replica_with_wrong_data()
     assert seen == NEXT
 

@@ -1,0 +1,65 @@
+"""A member that has missed a plugin's rollout is unhealthy. A rollout or a rollback is not."""
+
+import pytest
+
+from coterie.nodes.monitoring.health import HealthMonitor
+
+from support.plugin_engines import NODES, Engines
+from support.sales_plugin import Book, Sold, code, raising, save, sell
+
+
+def picky(book, moment, sale):
+    return raising(book) if sale.count == 3 else Book.apply(book, moment, sale)
+
+
+def outdated(cluster):
+    return [
+        node
+        for node, engine in cluster.engines.items()
+        if any("outdated" in one.message for one in HealthMonitor(engine).check(engine.now))
+    ]
+
+
+def miss_a_fix(group, nodes=NODES):
+    """Return the cluster, and the engine of the node n0, which is away."""
+    cluster = Engines(code(group=group, apply=picky), nodes=nodes, repair_s=2.0)
+    assert sell(cluster, 1, group) == Sold(0)
+    away = cluster.engines.pop("n0")
+    for node in nodes[1:]:
+        cluster.restart(code(b"fixed", group=group), nodes=[node], turns=300)
+    cluster.run(500)
+    assert not any(engine.hosted.code.edited for engine in cluster.engines.values())
+    return cluster, away
+
+
+@pytest.mark.parametrize("nodes", [NODES, (*NODES, "n3")])
+@pytest.mark.parametrize("gets_snapshot", [False, True])
+@pytest.mark.parametrize("group", [0, 1])
+def test_a_member_that_returns_with_the_old_code_is_named(group, gets_snapshot, nodes):
+    cluster, _ = miss_a_fix(group, nodes)
+    if gets_snapshot:
+        save(cluster, 0)
+        cluster.restart(code(b"fixed", group=group), nodes=nodes[1:])
+    cluster.restart(code(group=group, apply=picky), nodes=["n0"], turns=1000)
+    assert bool(cluster.engines["n0"].log.snapshots.installed) >= gets_snapshot
+    assert outdated(cluster) == ["n0"]
+    assert cluster.leader(group) != "n0" and sell(cluster, 3, group, turns=50) == Sold(1)
+    cluster.restart(code(b"fixed", group=group), nodes=["n0"], turns=500)
+    assert not outdated(cluster)
+
+
+def test_a_member_that_was_only_paused_is_named():
+    cluster, away = miss_a_fix(1)
+    cluster.engines["n0"] = away
+    cluster.run(500)
+    assert outdated(cluster) == ["n0"]
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_no_node_of_a_rollout_or_a_rollback_is_outdated(group):
+    cluster = Engines(code(group=group, apply=picky), repair_s=2.0)
+    sell(cluster, 3, group, turns=200)
+    for source in (b"fixed", b"edited", b"fixed"):
+        for node in NODES:
+            cluster.restart(code(source, group=group), nodes=[node], turns=400)
+            assert not outdated(cluster)
