@@ -21,16 +21,21 @@ CHECKSUMS = "/checksums"
 """The plugin name of a `Checksums` command."""
 
 UNCHECKED_MAX = 4_096
-STATE_BYTES_PER_ENTRY, STATE_BYTES_MAX = 16_384, 1 << 20
-"""How much of a state is hashed on average, and at once."""
-QUICK_ROWS, BOUNDARY_ROWS_MAX = 1_000, 10_000
-"""`snapshot` copies all rows, which stalls the node. So it gets rare quickly as they grow."""
+STATE_BYTES_PER_ENTRY = 16_384
+"""How much of a state is hashed on average."""
+STATE_BYTES_MAX = 1 << 20
+"""How much of a state is hashed at once."""
+QUICK_ROWS = 1_000
+"""`snapshot` copies all rows, which stalls the node. So it gets rare quickly beyond this many."""
+BOUNDARY_ROWS_MAX = 10_000
+"""A larger state is not hashed for a new term or configuration."""
 
 ByField: TypeAlias = dict[int, int]
 """One checksum for the state, and one for each field of the results. Only those that both sides
 have are compared, so a result can get a new field."""
 
-_STATE, _RESULTS = 0, 1
+_STATE = 0
+_RESULTS = 1
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
@@ -51,7 +56,8 @@ class History:
     """What the installed code of one plugin has computed in one replica."""
 
     def __init__(self, fingerprint: bytes, logged_code: bytes = b"") -> None:
-        self.fingerprint, self.logged_code = fingerprint, logged_code
+        self.fingerprint = fingerprint
+        self.logged_code = logged_code
         self.results: int | None = None
         """A checksum of all results since the replicas last compared theirs, if we saw all."""
         self.current: ByField = {}
@@ -69,7 +75,8 @@ class History:
         if isinstance(value, Failure):
             value = (None, value.code)  # Its text is for people.
         elif isinstance(value, msgspec.Struct):
-            members, value = msgspec.structs.astuple(value), value.__struct_config__.tag
+            members = msgspec.structs.astuple(value)
+            value = value.__struct_config__.tag
             for position, member in enumerate(members):
                 self._add(crc32(_encode((value, position)), field), member)
         elif isinstance(value, list | tuple | dict):
@@ -85,7 +92,8 @@ class History:
         checksum = size = 0
         with suppress(Exception):  # The next real snapshot reports it.
             for chunk in machine.snapshot():
-                checksum, size = crc32(chunk, checksum), size + len(chunk)
+                checksum = crc32(chunk, checksum)
+                size = size + len(chunk)
                 if size >= STATE_BYTES_MAX:
                     break
             self.current[_STATE] = checksum
@@ -112,7 +120,8 @@ class History:
 
     def compare(self, logged: Checksums) -> None:
         """Unchanged code is never refused here, because the leader may be the one that is wrong."""
-        self.logged_code, last = logged.fingerprint, max(logged.entries)
+        self.logged_code = logged.fingerprint
+        last = max(logged.entries)
         while self.unchecked and self.unchecked[0][0] <= last:
             index, ours = self.unchecked.popleft()
             theirs = logged.entries.get(index, {})

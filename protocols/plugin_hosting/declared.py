@@ -48,5 +48,6 @@ def guard_declarations(name: str, messages: Iterable[type]) -> None:
     ]
     for kind in messages:
         for table, convert in tables:
-            if callable(function := table.get(kind)) and type(function) is not GuardedFunction:
+            function = table.get(kind)
+            if callable(function) and type(function) is not GuardedFunction:
                 table[kind] = GuardedFunction(name, function, convert)

@@ -44,7 +44,9 @@ class PluginError(UnsupportedVersion):
     """The code may be right: this replica differs, or other code has served that entry."""
 
     def __init__(self, plugin: str, where: str, error: BaseException, index: int = 0) -> None:
-        self.plugin, self.index, self.failure = plugin, index, failure(plugin, where, error)
+        self.plugin = plugin
+        self.index = index
+        self.failure = failure(plugin, where, error)
         self.words = _words(error) + origin(error)
         """Only for admins."""
         self.summary = f"{type(error).__name__} in {where}"
@@ -84,7 +86,8 @@ SKIPPED = indeterminate("the plugin did not run on this node at that operation")
 
 def without_words(fault: Failure) -> Failure:
     """For a caller who is no admin: an exception's text can hold the data of any user."""
-    if PLUGIN_FAULT not in fault.detail or not (public := _PUBLIC_PART.match(fault.text)):
+    public = PLUGIN_FAULT in fault.detail and _PUBLIC_PART.match(fault.text)
+    if not public:
         return fault
     end = _UNSURE if fault.code is Code.STORE_UNSURE else ""
     return msgspec.structs.replace(fault, text=f"{public[0]} (see the node's log){end}")

@@ -109,9 +109,8 @@ class GuardedPort:
         self.submitted = 0
 
     def __getattr__(self, name: str) -> Any:
-        setattr(
-            self, name, found := getattr(self._unguarded, name)
-        )  # so that the next use is quick
+        found = getattr(self._unguarded, name)
+        setattr(self, name, found)  # so that the next use is quick
         return found
 
     def is_disabled(self, group: GroupId) -> bool:
@@ -122,7 +121,8 @@ class GuardedPort:
     def machine(self, group: GroupId) -> Any:
         if self.is_disabled(group):
             return self._make(group)
-        if (machine := plugins_of(self._replicas[group]).machine(self._name)) is None:
+        machine = plugins_of(self._replicas[group]).machine(self._name)
+        if machine is None:
             raise KeyError(self._name)
         return machine
 
@@ -180,7 +180,8 @@ class GuardedPort:
             try:
                 return self._messages.copy(result, Result)
             except Exception as error:
-                result, where = error.with_traceback(None), f"the result of {where}"
+                result = error.with_traceback(None)
+                where = f"the result of {where}"
         failure = self._log.report(self._name, where, result)
         if not isinstance(operation, Query):
             return faults.indeterminate(failure.text)
@@ -219,7 +220,8 @@ class GuardedPort:
         received = self.received
         if command == received and all(map(operator.is_, command.operations, received.operations)):
             return command
-        control, count = self._replicas[CONTROL], len(command.operations)
+        control = self._replicas[CONTROL]
+        count = len(command.operations)
         if command.client and (
             len(command.sequences) != count or len(command.principals) not in (0, count)
         ):
@@ -253,8 +255,12 @@ class Guard:
         refusal: Callable[[], Failure | None],
     ) -> None:
         plugin = installed.plugin
-        self.name, self.version, self.placement = plugin.name, plugin.version, plugin.placement
-        self.messages, self.machine, self.check = plugin.messages, plugin.machine, plugin.check
+        self.name = plugin.name
+        self.version = plugin.version
+        self.placement = plugin.placement
+        self.messages = plugin.messages
+        self.machine = plugin.machine
+        self.check = plugin.check
         self.round_trip = installed.messages
         self._plugin: Any = plugin
         self._replicas = replicas
@@ -285,7 +291,9 @@ class Guard:
 
     def _call(self, hook: str, request: Request | None, *arguments: Any) -> None:
         port = self.port
-        outer, port.request, submitted = port.request, request, port.submitted
+        outer = port.request
+        port.request = request
+        submitted = port.submitted
         try:
             getattr(self._plugin, hook)(*arguments)
         except BaseException as error:
@@ -319,7 +327,8 @@ class Guard:
         try:
             self._read(group, token, max(0, lag_us))
         except NeedsTime:
-            if (refusal := self._refusal()) is not None:
+            refusal = self._refusal()
+            if refusal is not None:
                 self.on_failed(group, token, refusal)
             else:
                 self._unguarded.propose(group, leader_command(SESSIONS, []), token)
@@ -353,7 +362,8 @@ class Guard:
         self.port.held = None
 
     def release_responses(self) -> None:
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for group, index, responses in held:
             is_leader = self._unguarded.leader(group)[0] == self._unguarded.node
             is_served = is_leader and self._code.may_serve(self.name, group)

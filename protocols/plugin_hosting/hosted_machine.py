@@ -163,7 +163,8 @@ class HostedMachine(StateMachine):
         if is_kept:
             self.data.add(one)
             self._is_entry_changed |= isinstance(one, Change)
-        if (instance := self.instance) is None:
+        instance = self.instance
+        if instance is None:
             return None
         try:
             result = instance.run(one, stored, is_own)
@@ -176,7 +177,8 @@ class HostedMachine(StateMachine):
 
     def _pass_on_notifications(self, moment: Moment) -> None:
         assert self.code is not None
-        notifications, moment.hints = moment.hints, []
+        notifications = moment.hints
+        moment.hints = []
         for pair in notifications if type(notifications) is list else ():
             try:
                 client, notification = pair
@@ -406,12 +408,14 @@ class HostedMachine(StateMachine):
         return 0 if self.instance is None else self.instance.size()
 
     def footprint(self) -> int:
-        if (one := self.instance) is None:
+        one = self.instance
+        if one is None:
             return self.data.journal_bytes()
         return one.ask("footprint", lambda: hook(one.machine, MachineHooks.footprint)())
 
     def deadlines_pending(self) -> bool:
-        if (one := self.instance) is None:
+        one = self.instance
+        if one is None:
             return False
         declared = MachineHooks.deadlines_pending
         return bool(one.ask(declared.__name__, lambda: bool(hook(one.machine, declared)())))

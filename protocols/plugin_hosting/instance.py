@@ -25,8 +25,9 @@ from .faults import HistoryChanged
 from .journal import Apply, BaseInfo, Compare, Convert, EndEntry, EndSession, Input, Undo
 from .round_trip import RoundTrip
 
-RELEASE_STEP, RELEASE_STEPS_MAX = 1_000, 100_000
-"""A plugin releases a session's items in steps of this size, and must end after so many."""
+RELEASE_STEP = 1_000
+"""A plugin releases a session's items in steps of this size."""
+RELEASE_STEPS_MAX = 100_000
 
 OnFault: TypeAlias = Callable[[str, str, BaseException], object]
 """Gets the plugin, the method and the exception of a fault that does not stop the plugin."""
@@ -36,7 +37,8 @@ class Installed:
     """A plugin's code on this node. Without a fingerprint, its edits are not checked."""
 
     def __init__(self, plugin: Plugin) -> None:
-        self.plugin, self.name = plugin, plugin.name
+        self.plugin = plugin
+        self.name = plugin.name
         self.fingerprint: bytes = getattr(plugin, "__fingerprint__", None) or b""
         self.messages = RoundTrip(plugin.name, plugin.messages)
         self.on_fault: OnFault = lambda *_: None
@@ -56,14 +58,18 @@ class Instance:
         self.keys.shortfall = replica.keyed.shortfall
         self.moment = Moment()
         """That of the last change, with its notifications."""
-        self.where, self.index = "machine", 0
-        """What runs, and the entry that it is for, if any."""
+        self.where = "machine"
+        """What runs."""
+        self.index = 0
+        """The entry that it runs for, if any."""
         self._code = code
         self._replica = replica
 
     def create(self) -> None:
-        plugin, group = self._code.plugin, self._replica.group
-        if (newest := machines_of([plugin], group).get(plugin.name)) is not None:
+        plugin = self._code.plugin
+        group = self._replica.group
+        newest = machines_of([plugin], group).get(plugin.name)
+        if newest is not None:
             self._adopt(migrate(plugin, group, newest, None, self.version))
 
     def _adopt(self, machine: Any) -> None:
@@ -74,7 +80,9 @@ class Instance:
     def restore(self, chunks: Iterator[bytes]) -> Iterator[None]:
         if self.machine is None:
             return
-        self.where, stored, again = "restore", blake2b(), blake2b()
+        self.where = "restore"
+        stored = blake2b()
+        again = blake2b()
         for chunk in chunks:
             self.machine.restore(chunk)
             stored.update(chunk)
@@ -101,7 +109,8 @@ class Instance:
     def ask(self, method: str, call: Callable[[], Any]) -> int:
         """An estimate of the machine's, which the node can do without."""
         try:
-            if (found := 0 if self.machine is None else call()) is None:
+            found = 0 if self.machine is None else call()
+            if found is None:
                 kind = type(self.machine).__name__
                 raise TypeError(f"{kind} must define {method}(), and return an int")
             return min(max(0, int(found)), 1 << 48)
@@ -129,15 +138,19 @@ class Instance:
             case EndSession():
                 return self._end_session(one)
             case Convert(version=new) if new > self.version:
-                old, self.version = self.version, new
+                old = self.version
+                self.version = new
                 self.where = f"convert from version {old} to {new}"
                 if self.machine is not None:
-                    plugin, group = self._code.plugin, self._replica.group
+                    plugin = self._code.plugin
+                    group = self._replica.group
                     self._adopt(migrate(plugin, group, self.machine, old, new))
         return None
 
     def _apply(self, one: Apply) -> Result:
-        name, messages, key = self._code.name, self._code.messages, one.key
+        name = self._code.name
+        messages = self._code.messages
+        key = one.key
         moment = self.moment = one.moment()
         if self.machine is None:
             return Failure(Code.UNKNOWN_PLUGIN, f"{name!r} has no state in this group")
@@ -145,7 +158,8 @@ class Instance:
         if key is not None:
             if moment.supports(features.PLUGIN_JOURNALS):
                 self.keys.expire_all(name, time_us)
-            if (recorded := self.keys.find(name, key)) is not None:
+            recorded = self.keys.find(name, key)
+            if recorded is not None:
                 known: Result = messages.read(recorded)
                 return known
             moment.digest = key[0]

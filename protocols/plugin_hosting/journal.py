@@ -20,11 +20,15 @@ from .checksums import Checksums
 
 JOURNAL_BYTES = 8 << 20
 
-PAGE_BYTES, PIECE_BYTES = 64 << 10, 512 << 10
+PAGE_BYTES = 64 << 10
+PIECE_BYTES = 512 << 10
 
-INFO, STATE, KEYS, RESPONSES, INPUTS, MORE = b"h", b"s", b"k", b"r", b"i", b"+"
-"""A `BaseInfo`, a chunk of the plugin's snapshot, one of its idempotency keys, a list of its stored
-responses, a page of inputs, and the continuation of the previous piece."""
+INFO = b"h"  # a `BaseInfo`
+STATE = b"s"  # a chunk of the plugin's snapshot
+KEYS = b"k"  # a chunk of its idempotency keys
+RESPONSES = b"r"  # a list of its stored responses
+INPUTS = b"i"  # a page of inputs
+MORE = b"+"  # the continuation of the previous piece
 
 Response: TypeAlias = tuple[int, int, bytes]
 """The window's key, the sequence number and the encoded result."""

@@ -87,7 +87,8 @@ class NodePlugins:
 
     def can_serve(self, number: GroupId) -> bool:
         """Leaders and learners report no stop, so that replicas can still be added and removed."""
-        group, control = self._groups[number], plugins_of(self._groups.replicas[CONTROL])
+        group = self._groups[number]
+        control = plugins_of(self._groups.replicas[CONTROL])
         if not self.guards and not control.guests:
             return True
         is_exempt = group.is_leader() or not group.is_voter()
@@ -99,7 +100,8 @@ class NodePlugins:
             return
         numbers = self._watched | dict.fromkeys(changed)
         groups = [self._groups[number] for number in numbers if number in self._groups]
-        self._watched, self.is_busy = {}, False
+        self._watched = {}
+        self.is_busy = False
         now = self._port.now()
         saves = now >= self._save_at
         if saves:
@@ -117,7 +119,8 @@ class NodePlugins:
             guard.release_responses()
 
     def _review(self, group: GroupPort, guest: HostedMachine, saves: bool) -> None:
-        key, instance = (group.number, guest.name), guest.instance
+        key = (group.number, guest.name)
+        instance = guest.instance
         if guest.state is RESYNCED and self.code.wants_to_run(guest.fault):
             guest.resume()
         elif guest.saver and guest.save_fault and saves:
@@ -154,7 +157,9 @@ class NodePlugins:
 
     def _ask(self, group: GroupPort, guest: HostedMachine) -> None:
         self._resyncs.ask(group, self._state(group, guest, is_question=True))
-        peers, now, fault = self._peers(group, guest), group.port.now(), guest.fault
+        peers = self._peers(group, guest)
+        now = group.port.now()
+        fault = guest.fault
         has_replayed = self.code.has_replayed(group)
         peers.replayed_at = min(peers.replayed_at, now) if has_replayed else FOREVER
         if group.is_hibernating() and self._is_outdone(group, guest):
@@ -168,7 +173,8 @@ class NodePlugins:
     def _still_serving(
         self, group: GroupPort, guest: HostedMachine, fault: faults.PluginError
     ) -> list[NodeId]:
-        is_edited, now = self._is_edited(guest), self._port.now()
+        is_edited = self._is_edited(guest)
+        now = self._port.now()
         return self._peers(group, guest).still_serving(fault.index, is_edited, now)
 
     def _is_edited(self, guest: HostedMachine) -> bool:
@@ -226,7 +232,8 @@ class NodePlugins:
         return [fault.failure if isinstance(one, Query) else unsure for one in messages]
 
     def _may_pass_on(self, plugin: str, number: GroupId, fault: faults.PluginError) -> bool:
-        group, now = self._groups[number], self._port.now()
+        group = self._groups[number]
+        now = self._port.now()
         if not _has_journals(group):
             return self.code.has_successor(plugin, number)
         peers = self._resyncs.peers_of(number, plugin)
@@ -238,7 +245,8 @@ class NodePlugins:
 
     def refusal(self, plugin: str, group: GroupId) -> Failure | None:
         """Why this leader does not run an enabled plugin, if it will not do so soon."""
-        if fault := self._fault(plugin, group):
+        fault = self._fault(plugin, group)
+        if fault:
             return Failure(Code.BUSY, fault.failure.text, fault.failure.detail)
         if plugin not in plugins_of(self._groups[group].replica).missing():
             return None
@@ -255,7 +263,8 @@ class NodePlugins:
 
     def _awaits_removal(self, plugin: str, group: GroupId) -> bool:
         """A write would be dropped with the old state, although the plugin may be enabled again."""
-        ours, latest = self._groups[group].replica.versions, self._groups[CONTROL].replica.versions
+        ours = self._groups[group].replica.versions
+        latest = self._groups[CONTROL].replica.versions
         return (
             ours != latest and stage_of(ours, plugin).removals < stage_of(latest, plugin).removals
         )
@@ -272,10 +281,11 @@ class NodePlugins:
     def lacks(self, now: float, is_proven: bool) -> Iterator[Lack]:
         """What makes this node unhealthy. Until it `is_proven`, it must hear from its peers."""
         for group, guest in self._unwell():
+            fault = guest.fault
             if guest.save_fault:
                 if not _has_journals(group):  # Its log grows.
                     yield Lack(guest.name, guest.save_fault)
-            elif (fault := guest.fault) is None:
+            elif fault is None:
                 yield Lack(guest.name)
             elif not _has_journals(group):
                 continue
@@ -284,8 +294,10 @@ class NodePlugins:
             elif self.code.may_resync(fault):
                 if self._has_source(group.number, guest.name):
                     yield Lack(guest.name)
-            elif serving := self._still_serving(group, guest, fault):
-                yield Lack(guest.name, fault, serving)
+            else:
+                serving = self._still_serving(group, guest, fault)
+                if serving:
+                    yield Lack(guest.name, fault, serving)
 
     def _peers(self, group: GroupPort, guest: HostedMachine) -> Peers:
         return self._resyncs.peers_of(group.number, guest.name)

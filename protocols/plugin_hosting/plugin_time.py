@@ -77,7 +77,8 @@ class TimedOperations:
         for at_s, group, operations, progress in self._upcoming():
             if at_s <= self._port.now():
                 is_stuck = self._last.get(group) == progress
-                self._last[group], self._paused_until_s[group] = progress, FOREVER
+                self._last[group] = progress
+                self._paused_until_s[group] = FOREVER
                 due.append((group, operations, STUCK_PAUSE_S if is_stuck else PAUSE_S))
         return due
 
@@ -85,19 +86,21 @@ class TimedOperations:
         self._paused_until_s[group] = self._port.now() + pause_s
 
     def _upcoming(self) -> list[tuple[float, GroupId, list[Internal], tuple[int, int]]]:
-        port, upcoming = self._port, []
+        port = self._port
+        upcoming = []
         for group, replica in self._replicas.items():
             if port.leader(group)[0] != port.node:
                 continue
             machine = plugins_of(replica).machine(self._plugin)
             try:
-                if (
-                    has_hook(machine, MachineHooks.next_internal)
-                    and (found := machine.next_internal()) is not None
-                ):
-                    at_us, operations = found[0], [found[1]]
+                has_deadlines = has_hook(machine, MachineHooks.next_internal)
+                found = machine.next_internal() if has_deadlines else None
+                if found is not None:
+                    at_us = found[0]
+                    operations = [found[1]]
                     if group == CONTROL and at_us > replica.time_us + TICK_US:
-                        at_us, operations = replica.time_us + TICK_US, []
+                        at_us = replica.time_us + TICK_US
+                        operations = []
                     left_s = max(0, at_us - port.real_time_us(group)) / 1e6
                     at_s = max(port.now() + left_s, self._paused_until_s.get(group, 0.0))
                     size = machine.size() if at_s <= port.now() else 0

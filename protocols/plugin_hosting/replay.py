@@ -71,6 +71,7 @@ class Replay:
         instance.keys = replica.keyed
         for key, window in replica.windows.items():
             for sequence, stored in window.responses.items():
-                if (owner := replica.codec.owner(stored)) in (self._name, ""):
+                owner = replica.codec.owner(stored)
+                if owner in (self._name, ""):
                     unknown = SKIPPED if owner else stored
                     window.responses[sequence] = self._responses.get((key, sequence), unknown)

@@ -137,7 +137,8 @@ class ReplicaPlugins(Hosting):
     def apply(self, command: Command) -> list[Result]:
         if command.plugin == CHECKSUMS:
             logged = checksums_of(command)
-            if guest := self.guests.get(logged.plugin):
+            guest = self.guests.get(logged.plugin)
+            if guest:
                 self.logged_code[logged.plugin] = logged.fingerprint
                 guest.compare(logged)
         elif command.plugin == RESYNC:
@@ -198,11 +199,14 @@ class ReplicaPlugins(Hosting):
         return all(prepared)
 
     def restore(self, section: str, chunk: bytes) -> bool:
-        if guest := self.guests.get(section):
-            guest.restore(chunk)
-        elif guest := self.guests.get(section.removeprefix(JOURNAL)):
+        guest = self.guests.get(section.removeprefix(JOURNAL))
+        if guest is None:
+            return False
+        if section.startswith(JOURNAL):
             guest.restore_piece(chunk)
-        return guest is not None
+        else:
+            guest.restore(chunk)
+        return True
 
     def restored(self, header: Header) -> None:
         self.logged_code = dict(header.fingerprints)
@@ -220,7 +224,8 @@ class ReplicaPlugins(Hosting):
 
     def on_odd(self, part: str, index: int) -> None:
         plugin, what, *_ = part.split()
-        if guest := self.guests.get(plugin):
+        guest = self.guests.get(plugin)
+        if guest:
             guest.stop("a comparison", Diverged(f"most replicas have other {what}"), index)
 
 

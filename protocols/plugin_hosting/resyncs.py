@@ -18,8 +18,10 @@ from .hosted_machine import HostedMachine
 from .journal import PIECE_BYTES
 from .replica_plugins import RESYNC, Resync
 
-ASK_S, VALID_S = 0.5, 3.0
-"""How often a replica asks, and how long a question or a response counts."""
+ASK_S = 0.5
+"""How often a replica asks."""
+VALID_S = 3.0
+"""How long a question or a response counts."""
 
 
 class PluginState(Message, frozen=True, tag=26):
@@ -96,7 +98,8 @@ class Resyncs:
             peers.once_faulty[sender] = None
 
     def ask(self, group: GroupPort, own: PluginState) -> None:
-        peers, port = self.peers_of(group.number, own.plugin), group.port
+        peers = self.peers_of(group.number, own.plugin)
+        port = group.port
         if port.now() < peers.asked_at + ASK_S:
             return
         peers.asked_at = port.now()
@@ -105,7 +108,8 @@ class Resyncs:
                 port.send(node, own)
 
     def is_wanted(self, group: GroupId, plugin: str) -> bool:
-        peers, now = self.peers.get((group, plugin)), self._groups[group].port.now()
+        peers = self.peers.get((group, plugin))
+        now = self._groups[group].port.now()
         return peers is not None and any(one.wants_to_run for one in peers.recent(now).values())
 
     def forget(self, group: GroupId, plugin: str) -> None:
@@ -114,7 +118,8 @@ class Resyncs:
 
     def send(self, group: GroupPort, guest: HostedMachine, own: PluginState) -> bool:
         """Do a leader's next step for those who want a base. True if another can follow at once."""
-        key, applied = (group.number, guest.name), group.replica.applied
+        key = (group.number, guest.name)
+        applied = group.replica.applied
         sending = self._sending.pop(key, None)
         if not group.is_current_leader():
             return False
@@ -130,7 +135,8 @@ class Resyncs:
             self._hand_over(group, [node for node in states if states[node].can_resync])
         if sending.steps is not None and applied >= sending.index:
             try:
-                if (index := next(sending.steps)) is None:
+                index = next(sending.steps)
+                if index is None:
                     return False
                 sending.index = index
             except StopIteration:

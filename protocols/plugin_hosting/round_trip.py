@@ -103,7 +103,8 @@ class RoundTrip:
         items = decode(data, type=list[msgspec.Raw] | None)
         if items is None:
             return None
-        kind = self._by_tag.get(tag := decode(items[0]))
+        tag = decode(items[0])
+        kind = self._by_tag.get(tag)
         if kind is None:
             raise TypeError(f"the plugin's messages list none with tag {tag}")
         fields = zip(msgspec.structs.fields(kind), items[1:], strict=False)
@@ -113,7 +114,8 @@ class RoundTrip:
 def _value(data: msgspec.Raw, kind: Any) -> Any:
     with suppress(msgspec.ValidationError):
         value = decode(data, type=kind)
+        again = encode(value)
         # An int in a float field would come back equal, but with other bytes.
-        if (again := encode(value)) == bytes(data) or decode(again) != decode(data):
+        if again == bytes(data) or decode(again) != decode(data):
             return value
     return decode(data)
