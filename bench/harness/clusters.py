@@ -140,7 +140,7 @@ def read_counters(addresses: Sequence[str]) -> Counters:
         raise click.BadParameter(str(error), param_hint="--endpoints") from error
     if not status.quorum:
         raise NoQuorum("no leader is reachable; run 'coterie status'")
-    return Counters({name: node for name, _, node in status.nodes if node is not None})
+    return Counters({name: report.json for name, report in status.reports.items()})
 
 
 def poll_counters(endpoints: Sequence[str]) -> Counters:

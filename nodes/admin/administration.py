@@ -37,8 +37,8 @@ from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Res
 from ...protocols.session.messages import Describe
 from ...protocols.users.messages import AppliedRevision, ListUsers, Revision, UserList
 from ...protocols.versions import CLUSTER, Stage, stage_of, unsupported
-from .diagnosis import Report
 from .probe import NodeProbe, find_leader, find_members, reports, rounds
+from .report import Json, Report, decode_all
 
 WAIT_S = 5.0
 """How long to wait for a leader before raising `Unavailable`."""
@@ -132,8 +132,7 @@ class Administration:
     def cluster_version(self) -> int:
         """The highest cluster version that a node reports."""
         self.members()  # without a quorum, the reports may be of any age
-        rafts = [report["raft"] for report in self.described().values()]
-        return max((raft.get("cluster_version", 1) for raft in rafts), default=1)
+        return max((one.raft.cluster_version for one in self._named_reports().values()), default=1)
 
     def finish_upgrade(self) -> tuple[int, int]:
         """Raise the cluster version to the newest that a node supports. Return the old and the new.
@@ -141,11 +140,11 @@ class Administration:
         Raises `Unsupported` if a member is older, and `Busy` if one is down.
         """
         self.members()  # without a quorum, the reports may be of any age
-        rafts = {name: report["raft"] for name, report in sorted(self.described().items())}
-        supported = {n: r.get("supported_versions", {}).get(CLUSTER, 1) for n, r in rafts.items()}
+        rafts = {name: report.raft for name, report in sorted(self._named_reports().items())}
+        supported = {name: raft.supported() for name, raft in rafts.items()}
         if not rafts:
             raise Unavailable("no node reported its version; try 'coterie status'")
-        old = max(raft.get("cluster_version", 1) for raft in rafts.values())
+        old = max(raft.cluster_version for raft in rafts.values())
         new = max(supported.values())
         # The leader checks this too, but an old one would drop the request.
         if behind := ", ".join(name for name in supported if supported[name] < new):
@@ -160,7 +159,9 @@ class Administration:
         versions = {CLUSTER: self.cluster_version()}
         if failure := unsupported("placement", SetPlugin(name, True, 0), versions):
             raise error_of(failure)  # an old leader would drop the request
-        return max((_stage(one, name) for one in self.described().values()), default=Stage(0, 0))
+        return max(
+            (_stage(one, name) for one in self._named_reports().values()), default=Stage(0, 0)
+        )
 
     def set_plugin(self, name: str, enabled: bool, before: Stage) -> None:
         """Enable or remove a plugin, and wait for the leaders of all groups.
@@ -170,9 +171,9 @@ class Administration:
         is_repeated = not enabled and not before.version
         self._request(SetPlugin(name, enabled, max(0, before.removals - is_repeated)), Changed)
         for _ in rounds(time.monotonic() + self._wait_s):
-            described = self.described()
+            described = self._named_reports()
             switched = [
-                bool(_stage(report, name).version) == enabled and not report["raft"]["switching"]
+                bool(_stage(report, name).version) == enabled and not report.raft.switching
                 for node, report in described.items()
                 if node in _leaders(described).values()
             ]
@@ -203,7 +204,7 @@ class Administration:
 
     def report_backup(self, time_s: int) -> None:
         """Show a verified backup in the metrics, if the cluster is new enough to have them."""
-        versions = [one["raft"].get("cluster_version", 1) for one in self.described().values()]
+        versions = [one.raft.cluster_version for one in decode_all(self.described()).values()]
         if not versions or max(versions) >= features.BACKUP_REPORTS:
             self._request(ReportBackup(time_s), Changed)
 
@@ -226,7 +227,7 @@ class Administration:
 
     def leaders(self) -> dict[GroupId, str]:
         """The self-reported leader of each group that has one."""
-        return _leaders(self.described())
+        return _leaders(self._named_reports())
 
     def leader(self, group: GroupId) -> str | None:
         """The self-reported leader of a group, provided that a majority of its voters responds."""
@@ -236,35 +237,34 @@ class Administration:
             name = _leaders(described).get(group)
             if name is None:
                 return None
-            members = described[name]["raft"]["groups"][str(group)]["members"]
-            voters = [member["node"] for member in members if member["voter"]]
+            voters = described[name].raft.groups[group].voters
             responding = sum(voter in described for voter in voters)
             return name if responding > len(voters) // 2 else None
 
         return leader(self._reports(enough=lambda found: leader(reports(found)) is not None))
 
-    def described(self) -> dict[str, Report]:
-        """The status report of every responding node, by name."""
-        return _by_name(self._reports())
+    def described(self) -> dict[str, Json]:
+        """The status report of every responding node, by name. `decode_all` gives them a type."""
+        return {name: report.json for name, report in self._named_reports().items()}
 
     def clusters(self) -> dict[int, list[str]]:
         """The nodes of each cluster id seen among the responding nodes and their peers."""
         found: dict[int, set[str]] = {}
         # By endpoint, because two clusters may use the same names.
         for report in self._reports(RESPONSE_TIMEOUT_S).values():
-            seen = {report["node"]: report["cluster"], **report["raft"].get("foreign", {})}
+            seen = {report.node: report.cluster, **report.raft.foreign}
             for node, cluster in seen.items():
                 found.setdefault(cluster, set()).add(node)
         return {cluster: sorted(nodes) for cluster, nodes in found.items() if cluster}
 
     def caught_up(self, name: str) -> bool:
         """Whether a node has applied group 0 up to about the highest commit index reported."""
-        groups = {
-            node: report["raft"]["groups"].get(str(CONTROL)) or {"commit": 0, "applied": 0}
-            for node, report in self.described().items()
-        }
-        goal = max((group["commit"] for group in groups.values()), default=0)
-        return name in groups and 0 < goal <= groups[name]["applied"] + CLOSE_ENTRIES
+        groups = {node: report.control for node, report in self._named_reports().items()}
+        goal = max((group.commit for group in groups.values()), default=0)
+        return name in groups and 0 < goal <= groups[name].applied + CLOSE_ENTRIES
+
+    def _named_reports(self) -> dict[str, Report]:
+        return _by_name(self._reports())
 
     def _reports(
         self,
@@ -320,18 +320,18 @@ class Administration:
 
 
 def _stage(report: Report, plugin: str) -> Stage:
-    return stage_of(tuple(report["raft"].get("versions", {}).items()), plugin)
+    return stage_of(tuple(report.raft.versions.items()), plugin)
 
 
 def _by_name(by_endpoint: dict[str, Report]) -> dict[str, Report]:
-    return {report["node"]: report for report in by_endpoint.values()}
+    return {report.node: report for report in by_endpoint.values()}
 
 
 def _leaders(described: dict[str, Report]) -> dict[GroupId, str]:
     """The node that claims to lead each group in its highest known term."""
     claims: dict[GroupId, tuple[int, str]] = {}
     for name, report in described.items():
-        for number, group in report["raft"]["groups"].items():
-            claim = (group["term"], name if group["role"] == "leader" else "")
-            claims[int(number)] = max(claims.get(int(number), claim), claim)
+        for number, group in report.raft.groups.items():
+            claim = (group.term, name if group.leads else "")
+            claims[number] = max(claims.get(number, claim), claim)
     return {group: name for group, (_, name) in sorted(claims.items()) if name}

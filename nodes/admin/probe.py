@@ -42,7 +42,7 @@ from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Res
 from ...protocols.session import messages as session
 from ...protocols.session.messages import Described, ListSessions, Locate, Located, SessionList
 from ...protocols.users import messages as users
-from .diagnosis import Report
+from .report import Report, decode
 from .ways import ROUTE_KIND, Ways
 
 MESSAGES = {
@@ -438,7 +438,7 @@ def _message_types(kinds: Sequence[type[Any]]) -> MessageTypes:
 
 def reports(responses: dict[str, Result]) -> dict[str, Report]:
     """The status reports among the responses to a `Describe`, by endpoint."""
-    return {e: json.loads(r.status) for e, r in responses.items() if isinstance(r, Described)}
+    return {e: decode(json.loads(r.status)) for e, r in responses.items() if type(r) is Described}
 
 
 def located(responses: dict[str, Result]) -> dict[str, Located]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .diagnosis import Report
+from ...protocols.plugin import GroupId
 from .diagnosis.replicas import room_shortage
+from .report import Report
 
 MEBIBYTE = 1 << 20
 
@@ -14,7 +15,7 @@ class Refill:
     """A node that does not respond keeps the numbers of its last report."""
 
     def __init__(self) -> None:
-        self._missing: dict[str, dict[str, int]] = {}
+        self._missing: dict[str, dict[GroupId, int]] = {}
         """Bytes, by node and group."""
         self._total: dict[str, int] = {}
         self._shortages: list[str] = []
@@ -28,13 +29,13 @@ class Refill:
         for report in reports:
             if shortage := room_shortage(report):
                 self._shortages.append(str(shortage))
-            node, groups = report["node"], report["raft"]["groups"]
-            # Earlier releases report neither key.
-            missing = {number: group.get("missing_bodies", 0) for number, group in groups.items()}
+            node = report.node
+            groups = report.raft.groups
+            missing = {number: group.missing_bodies for number, group in groups.items()}
             before = self._missing.get(node, {})
             advanced |= any(size < before.get(number, 0) for number, size in missing.items())
             self._missing[node] = missing
-            self._total[node] = sum(group.get("body_bytes", 0) for group in groups.values())
+            self._total[node] = sum(group.body_bytes for group in groups.values())
             if any(missing.values()):
                 self.nodes.append(node)
         self.nodes.sort()

@@ -13,13 +13,15 @@ import msgspec
 
 from ...clients.config.key_files import KeyPath
 from ...clients.config.parsing import describe_bytes
+from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.queue.stats import LISTED_MAX
 from ...protocols.replica.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
-from .diagnosis import Diagnosis, Node, Report, diagnose, loaded_keys, round_trips
+from .diagnosis import Diagnosis, Node, diagnose, loaded_keys, round_trips
 from .probe import NodeProbe, await_leader, reads, reports
+from .report import Json, Report
 from .upgrades import cluster_version, unfinished_upgrade, waits_for
 
 if TYPE_CHECKING:
@@ -91,6 +93,11 @@ class Status(NamedTuple):
         return self.quorum and all(p.code not in OUTAGES for p in self.diagnosis.problems)
 
     @property
+    def reports(self) -> dict[str, Report]:
+        """The reports of the nodes that respond, by name."""
+        return {name: report for name, _, report in self.nodes if report}
+
+    @property
     def responding(self) -> int:
         return sum(report is not None for _, _, report in self.nodes)
 
@@ -103,7 +110,7 @@ class Status(NamedTuple):
 
     @property
     def round_trips_ms(self) -> dict[str, float]:
-        return round_trips.by_node({name: report for name, _, report in self.nodes if report})
+        return round_trips.by_node(self.reports)
 
 
 class Observer:
@@ -149,8 +156,8 @@ class Observer:
         distinct: dict[tuple[str, int], Node] = {}
         for endpoint in targets:
             if report := responses.get(endpoint):
-                name = report["node"]
-                distinct.setdefault((name, report["cluster"]), (name, endpoint, report))
+                name = report.node
+                distinct.setdefault((name, report.cluster), (name, endpoint, report))
         nodes = list(distinct.values())
         relays = tuple((e, relay_of[e]) for _, e, _ in nodes if e in relay_of)
         responding = {name for name, _ in distinct}
@@ -187,11 +194,7 @@ class Observer:
         """The node that serves a read of group 0, or ""."""
         # Ask directly first: a search begins with timeouts that are too short for a slow link.
         for name, endpoint, report in nodes:
-            if (
-                report
-                and name == claimed
-                and reads(self._probe, endpoint, report["cluster"], wait_s)
-            ):
+            if report and name == claimed and reads(self._probe, endpoint, report.cluster, wait_s):
                 return name
         endpoints = [endpoint for _, endpoint, _ in nodes]  # a majority counts silent nodes too
         serving = await_leader(self._probe, endpoints, time.monotonic() + READ_WAIT_S)
@@ -216,28 +219,28 @@ def collect(endpoints: Sequence[str], keys: KeyPath | None = None) -> Status:
 
 def _counting(responses: dict[str, Report]) -> list[str]:
     """The endpoints of the nodes that are still counting their many queues."""
-    return [e for e, report in responses.items() if report.get("queue", {}).get("outdated")]
+    return [e for e, report in responses.items() if report.queue.outdated]
 
 
 def _claimed(nodes: Sequence[Node]) -> str:
     """The node that claims to lead group 0 in the highest term."""
     latest, leader = -1, ""
     for name, _, report in nodes:
-        control = _groups(report).get("0", {})
-        if control.get("role") == "leader" and control["term"] > latest:
-            latest, leader = control["term"], name
+        if report and report.control.leads and report.control.term > latest:
+            latest = report.control.term
+            leader = name
     return leader
 
 
 def _followed(nodes: Sequence[Node]) -> str:
     """A silent node that a responding one follows in group 0, or ""."""
-    leaders = {_groups(report).get("0", {}).get("leader") for _, _, report in nodes}
+    leaders = {report.control.leader for _, _, report in nodes if report}
     return next((name for name, _, report in nodes if report is None and name in leaders), "")
 
 
-def _exact(report: dict[str, Any] | None) -> dict[str, Any] | None:
+def _exact(report: Report | None) -> Json | None:
     """Format the cluster id as hex, since JSON readers may round 64-bit numbers."""
-    return report and {**report, "cluster": f"{report['cluster']:016x}"}
+    return {**report.json, "cluster": f"{report.cluster:016x}"} if report else None
 
 
 def to_json(status: Status) -> dict[str, Any]:
@@ -261,7 +264,7 @@ def to_json(status: Status) -> dict[str, Any]:
         "ok": status.ok,
         "cluster_version": cluster_version(status.nodes),
         "unfinished_upgrade": upgrade.supported if upgrade and not upgrade.waits_for else None,
-        "plugins": _plugins(status),
+        "plugins": msgspec.to_builtins(_plugins(status)),
         "failures_tolerated": status.diagnosis.tolerates,
         "zones": msgspec.to_builtins(status.diagnosis.zones),
         "avoid_leading": list(status.diagnosis.avoid_leading),
@@ -328,17 +331,17 @@ def rows(status: Status) -> list[list[str]]:
     return [_row(node, commits, status) for node in status.nodes]
 
 
-def commit_indexes(status: Status) -> dict[str, int]:
+def commit_indexes(status: Status) -> dict[GroupId, int]:
     """The highest commit index that any node reports, by group."""
-    commits: dict[str, int] = {}
+    commits: dict[GroupId, int] = {}
     for _, _, report in status.nodes:
-        for number, group in _groups(report).items():
-            commits[number] = max(commits.get(number, 0), group["commit"])
+        for number, group in report.raft.groups.items() if report else ():
+            commits[number] = max(commits.get(number, 0), group.commit)
     return commits
 
 
-def lag(report: Mapping[str, Any], commits: Mapping[str, int]) -> int:
-    return sum(max(0, commits[n] - group["applied"]) for n, group in _groups(report).items())
+def lag(report: Report, commits: Mapping[GroupId, int]) -> int:
+    return sum(max(0, commits[n] - group.applied) for n, group in report.raft.groups.items())
 
 
 def summary(status: Status) -> str:
@@ -362,9 +365,9 @@ def summary(status: Status) -> str:
     if diagnosis.avoid_leading:
         lines.append(f"leading only when no other node can: {', '.join(diagnosis.avoid_leading)}")
     for plugin in _plugins(status):
-        state = f"version {plugin['version']} is enabled" if plugin["version"] else "not enabled"
-        lacking = ", ".join(plugin["missing_on"])
-        lines.append(f"plugin {plugin['name']}: {state}" + (lacking and f"; missing on {lacking}"))
+        state = f"version {plugin.version} is enabled" if plugin.version else "not enabled"
+        lacking = ", ".join(plugin.missing_on)
+        lines.append(f"plugin {plugin.name}: {state}" + (lacking and f"; missing on {lacking}"))
     for problem in diagnosis.problems:
         level = "error" if problem in diagnosis.errors else "warning"
         lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
@@ -381,21 +384,21 @@ def round_trip_line(status: Status) -> str:
 
 def key_table(status: Status) -> str:
     """The start of each public key that a node has loaded. "" without keys."""
-    found = loaded_keys.rows({name: report for name, _, report in status.nodes if report})
+    found = loaded_keys.rows(status.reports)
     return aligned([loaded_keys.COLUMNS, *found]) if found else ""
 
 
 def queue_space(status: Status) -> str:
     """What queues use of each node's limits, and the largest queues. "" if there is no queue."""
-    found = [(name, report) for name, _, report in status.nodes if report and "queue" in report]
-    if not any(report["queue"].get("count") for _, report in found):
+    found = [(name, report) for name, _, report in status.nodes if report]
+    if not any(report.queue.count for _, report in found):
         return ""
     table = [
         (
             name,
-            _share(report["queue"], "memory_bytes"),
-            _share(report["queue"], "disk_bytes"),
-            describe_bytes(sum(g.get("missing_bodies", 0) for g in _groups(report).values())),
+            _share(report.queue.memory_bytes, report.queue.memory_bytes_max),
+            _share(report.queue.disk_bytes, report.queue.disk_bytes_max),
+            describe_bytes(report.raft.missing_bodies),
         )
         for name, report in found
     ]
@@ -403,20 +406,20 @@ def queue_space(status: Status) -> str:
     return "\n".join([aligned([SPACE_COLUMNS, *table]), *_largest_queues(status)])
 
 
-def _share(queue: Mapping[str, Any], key: str) -> str:
-    if key not in queue:  # an older release
+def _share(used_bytes: int | None, limit: int) -> str:
+    if used_bytes is None:
         return "-"
-    used, limit = describe_bytes(queue[key]), queue[f"{key}_max"]
+    used = describe_bytes(used_bytes)
     return f"{used} of {describe_bytes(limit)}" if limit < UNLIMITED else used
 
 
 def _largest_queues(status: Status) -> list[str]:
     """A line for the queue that takes the most disk space, and one for memory if that differs."""
     sizes = {
-        name: (queue.get("disk_bytes", 0), queue.get("memory_bytes", queue["bytes"]))
+        name: (queue.disk_bytes, queue.in_memory)
         for _, _, report in status.nodes
         if report
-        for name, queue in report.get("queue", {}).get("queues", {}).items()
+        for name, queue in report.queue.queues.items()
     }
     names = [
         max(sizes, key=lambda name: sizes[name][place])
@@ -433,39 +436,43 @@ def _largest_queues(status: Status) -> list[str]:
 
 def _lists_largest_queues(status: Status) -> bool:
     """Only a partition's leader lists its queues, and only those that the user may read."""
-    sections = [report.get("queue", {}) for _, _, report in status.nodes if report]
+    sections = [report.queue for _, _, report in status.nodes if report]
     return all(group.leader for group in status.diagnosis.groups[1:]) and all(
-        len(one.get("queues", ())) >= min(one.get("count", 0), LISTED_MAX) for one in sections
+        len(one.queues) >= min(one.count, LISTED_MAX) for one in sections
     )
 
 
-def _plugins(status: Status) -> list[dict[str, Any]]:
+class PluginRow(msgspec.Struct):
+    """A third-party plugin. `version` is None unless it is enabled."""
+
+    name: str
+    version: int | None
+    missing_on: list[str]
+
+
+def _plugins(status: Status) -> list[PluginRow]:
     """The third-party plugins that are enabled, or installed on a node that responds."""
-    rafts = {name: report["raft"] for name, _, report in status.nodes if report}
-    latest: Any = max(rafts.values(), key=lambda raft: raft["groups"]["0"]["commit"], default={})
-    in_force = latest.get("versions", {})
-    installed = {node: raft.get("supported_versions", in_force) for node, raft in rafts.items()}
+    reports = status.reports
+    latest = max(reports.values(), key=lambda report: report.control.commit, default=None)
+    in_force = latest.raft.versions if latest else {}
+    installed = {node: one.raft.supported_versions or in_force for node, one in reports.items()}
     return [
-        {
-            "name": name,
-            "version": in_force.get(name),
-            "missing_on": [node for node, theirs in installed.items() if name not in theirs],
-        }
+        PluginRow(name, in_force.get(name), [n for n in installed if name not in installed[n]])
         for name in sorted(filter(is_removable, set(in_force).union(*installed.values())))
     ]
 
 
 def _version_line(status: Status) -> str:
     """The cluster version, and what each pending upgrade waits for."""
-    rafts = [report["raft"] for _, _, report in status.nodes if report]
-    newest = dict(sorted(pair for r in rafts for pair in r.get("supported_versions", {}).items()))
+    rafts = [report.raft for _, _, report in status.nodes if report]
+    newest = dict(sorted(pair for r in rafts for pair in r.supported_versions.items()))
     parts = [f"{CLUSTER} {cluster_version(status.nodes)}"]
     for plugin in _plugins(status):
-        if not plugin["version"]:
-            del newest[plugin["name"]]
+        if not plugin.version:
+            del newest[plugin.name]
     for what, version in newest.items():
         obstacle = waits_for(status.nodes, what, version)
-        if obstacle and all(raft.get("versions", {}).get(what, 1) < version for raft in rafts):
+        if obstacle and all(raft.in_force(what) < version for raft in rafts):
             parts.append(f"{what} {version} waits for {obstacle}")
     upgrade = unfinished_upgrade(status.nodes)
     if upgrade and not upgrade.waits_for:
@@ -480,32 +487,28 @@ def tolerance(diagnosis: Diagnosis) -> str:
     return f"tolerates {diagnosis.tolerates} more node failure{'s' * (diagnosis.tolerates != 1)}"
 
 
-def _groups(report: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
-    groups: dict[str, dict[str, Any]] = report["raft"]["groups"] if report is not None else {}
-    return groups
-
-
-def _row(node: Node, commits: Mapping[str, int], status: Status) -> list[str]:
+def _row(node: Node, commits: Mapping[GroupId, int], status: Status) -> list[str]:
     name, endpoint, report = node
     if report is None:
         role = "dead" if name in status.dead else "slow" if endpoint in status.slow else "silent"
         return [name, endpoint, role, *["-"] * (len(COLUMNS) - 3)]
-    groups, process = _groups(report), report["process"]
-    control = groups["0"]
-    partitions = [group for number, group in groups.items() if number != "0"]
-    led = sum(group["role"] == "leader" for group in partitions)
+    groups = report.raft.groups
+    process = report.process
+    control = report.control
+    partitions = [group for number, group in groups.items() if number != CONTROL]
+    led = sum(group.leads for group in partitions)
     return [
         name,
         endpoint,
-        control["role"],
-        str(control["term"]),
+        control.role,
+        str(control.term),
         f"{led}/{len(partitions)}",
-        str(sum(group["last_index"] for group in groups.values())),
-        str(sum(group["applied"] for group in groups.values())),
+        str(sum(group.last_index for group in groups.values())),
+        str(sum(group.applied for group in groups.values())),
         str(lag(report, commits)),
-        f"{process['log_write_ms_p99']:.1f} ms",
-        f"{process['memory_bytes'] / 2**20:.1f} MiB",
-        process["durability"],
-        "yes" if process["insecure"] else "no",
-        process.get("version", "0.1.0.dev0"),  # the first release does not report it
+        f"{process.log_write_ms_p99:.1f} ms",
+        f"{process.memory_bytes / 2**20:.1f} MiB",
+        process.durability,
+        "yes" if process.insecure else "no",
+        process.release,
     ]

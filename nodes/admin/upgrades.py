@@ -22,13 +22,13 @@ class UnfinishedUpgrade(msgspec.Struct, frozen=True):
 
 
 def cluster_version(nodes: Sequence[Node]) -> int | None:
-    rafts = [report["raft"] for _, _, report in nodes if report]
-    return max((raft.get("cluster_version", 1) for raft in rafts), default=None)
+    rafts = [report.raft for _, _, report in nodes if report]
+    return max((raft.cluster_version for raft in rafts), default=None)
 
 
 def unfinished_upgrade(nodes: Sequence[Node]) -> UnfinishedUpgrade | None:
     # A node that has not joined knows no version.
-    if all(not report or report.get("cluster") == 0 for _, _, report in nodes):
+    if all(not report or report.cluster == 0 for _, _, report in nodes):
         return None
     in_force, supported = cluster_version(nodes) or 1, max(_supported(nodes, CLUSTER).values())
     if supported <= in_force:
@@ -50,8 +50,4 @@ def waits_for(nodes: Sequence[Node], what: str, version: int) -> str:
 
 
 def _supported(nodes: Sequence[Node], what: str) -> dict[str, int]:
-    return {
-        name: report["raft"].get("supported_versions", {}).get(what, 1)
-        for name, _, report in nodes
-        if report
-    }
+    return {name: report.raft.supported(what) for name, _, report in nodes if report}

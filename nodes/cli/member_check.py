@@ -5,16 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
 import click
 
 from ...clients.cli.common import Failed, WrongUsage
 from ...clients.cli.values import ShellPath
 from .. import identity
+from ..admin.report import Report
 from ..admin.status import Observer
 from ..build import build_id
 from .common import endpoints_option, listed
@@ -56,7 +56,7 @@ def check(
     known = sorted({name for name, _, _ in nodes}) if reports else []
     problems = list(_wrong_names(names, known, complete))
     for name in names:
-        own = [report for report in reports if report["node"] == name]
+        own = [report for report in reports if report.node == name]
         if own and stopped:
             problems.append(f"{name} is still running; check how it is stopped")
         elif not own and not stopped:
@@ -81,27 +81,28 @@ def _wrong_names(names: Sequence[str], known: Sequence[str], complete: bool) -> 
         yield f"the cluster also has {', '.join(others)}; list every node"
 
 
-def _wrong_release(report: Mapping[str, Any]) -> Iterator[str]:
-    process = report["process"]
-    theirs, ours = process.get("version", "an older release"), version("coterie")
+def _wrong_release(report: Report) -> Iterator[str]:
+    process = report.process
+    theirs = process.version or "an older release"
+    ours = version("coterie")
     if theirs == ours:
-        theirs += f" (build {process.get('build', 'unknown')})"
+        theirs += f" (build {process.build})"
         ours += f" (build {build_id()})"
     if theirs != ours:
         yield (
-            f"{report['node']} runs {theirs}, but this command is {ours}; "
+            f"{report.node} runs {theirs}, but this command is {ours}; "
             "install the release into the Python environment that its service uses"
         )
 
 
-def _wrong_data(report: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _wrong_data(report: Report, directory: Path) -> Iterator[str]:
     try:
         cluster = identity.read(directory).cluster
     except (OSError, identity.UnreadableIdentity):
         yield f"{directory} is not a node's data directory; give the --data of restore or recover"
         return
-    if report["cluster"] != cluster:
+    if report.cluster != cluster:
         yield (
-            f"{report['node']} is in cluster {report['cluster']:016x}, but {directory} holds "
+            f"{report.node} is in cluster {report.cluster:016x}, but {directory} holds "
             f"cluster {cluster:016x}; copy its contents into the node's own data directory"
         )

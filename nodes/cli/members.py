@@ -23,12 +23,12 @@ from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, 
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import WAIT_S, Administration
-from ..admin.diagnosis import Diagnosis, Report, room
+from ..admin.diagnosis import Diagnosis, room
 from ..admin.diagnosis.members import removal_obstacle
-from ..admin.diagnosis.survey import newest_report
 from ..admin.diagnosis.zones import layout_problems, staying_zones
 from ..admin.probe import rounds
 from ..admin.refill import Refill
+from ..admin.report import LoadedKeys, Report, decode_all, newest_report
 from ..admin.status import Observer, aligned, tolerance
 from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
@@ -156,7 +156,7 @@ def add(
         if wait:
             _await(cluster, name, "is joining", lambda now: _has_joined(now, name), timeout)
             row = cluster.member(name)
-            _warn_of_zones(cluster.described())
+            _warn_of_zones(_reports(cluster))
     if row is None:
         raise Failed(f"{name} was removed meanwhile; see: coterie member ls")
     if as_json:
@@ -178,16 +178,20 @@ def _node_key(cluster: Administration, public: str) -> str:
         raise WrongUsage("--public-key: give the 40 characters from 'coterie keys add', in quotes")
     ours = key_files.find(None)
     if public and ours is not None:
-        admins = [key for keys in _loaded(cluster.described()) for key in keys["admins"]]
+        admins = [key for keys in _loaded(_reports(cluster)) for key in keys.admins]
         users = [user.key for user in cluster.users().users]
         if public in (*ours.current.cluster, ours.current.public, *admins, *users):
             raise WrongUsage("--public-key: a node needs a key of its own; see 'coterie keys add'")
     return public
 
 
-def _loaded(reports: Mapping[str, Report]) -> list[Report]:
+def _reports(cluster: Administration) -> dict[str, Report]:
+    return decode_all(cluster.described())
+
+
+def _loaded(reports: Mapping[str, Report]) -> list[LoadedKeys]:
     """The keys that each node has loaded."""
-    return [keys for one in reports.values() if (keys := one["process"].get("keys"))]
+    return [one.process.keys for one in reports.values() if one.process.keys]
 
 
 @member.command()
@@ -216,13 +220,13 @@ def remove(
             known = ", ".join(row.node for row in cluster.members())
             raise WrongUsage(f"no node {name!r}; there are {known}")
         if not force and row.state == "member":
-            _require_room(cluster.described(), name)
+            _require_room(_reports(cluster), name)
         cluster.remove(name)
         try:
-            _warn_of_zones(cluster.described(), leaving=name)
+            _warn_of_zones(_reports(cluster), leaving=name)
             if wait:
                 _await(cluster, name, "is leaving", lambda now: _row(now, name) is None, timeout)
-            members, reports = cluster.members(), cluster.described()
+            members, reports = cluster.members(), _reports(cluster)
         except PermissionDenied:
             if not _has_key_of(name):
                 raise
@@ -238,7 +242,7 @@ def remove(
     else:
         notes = _removal_notes(members, reports)
         click.echo(f"{name} is leaving and its partitions are moving; {notes}see: coterie status")
-    if any(keys["admits_cluster_key"] for keys in _loaded(reports)):
+    if any(keys.admits_cluster_key for keys in _loaded(reports)):
         click.echo(
             f"warning: {name}'s key file keeps working, because the nodes still share a key; see"
             " 'Move from a shared key' in docs/security.md",
@@ -256,7 +260,7 @@ def _require_room(reports: Mapping[str, Report], leaving: str) -> None:
 
 
 def _warn_of_zones(reports: Mapping[str, Report], leaving: str = "") -> None:
-    zoned = [one for one in reports.values() if one.get("placement", {}).get("zones")]
+    zoned = [one for one in reports.values() if one.placement.zones]
     zones = staying_zones(newest_report(zoned)) if zoned else {}
     zones.pop(leaving, None)
     for problem in layout_problems(zones):
@@ -396,8 +400,8 @@ def _row(progress: Progress, name: str) -> MemberRow | None:
 def _has_joined(progress: Progress, name: str) -> bool:
     row = _row(progress, name)
     complete = progress.ring.remaining == 0 and not progress.refill.lacks(name)
-    health = progress.reports.get(name, {}).get("process", {}).get("health", ())
-    is_joining = any(reason["code"] == Cause.JOINING for reason in health)
+    report = progress.reports.get(name)
+    is_joining = report is not None and any(one.code == Cause.JOINING for one in report.reasons)
     return row is None or (row.state == "member" and complete and not is_joining)
 
 
@@ -414,7 +418,7 @@ def _await(
     with count_bar(f"{name} {verb}") as show:
         while True:
             try:
-                reports = cluster.described()  # first, or a new zone could outdate the ring
+                reports = _reports(cluster)  # first, or a new zone could outdate the ring
                 now = Progress(cluster.members(), cluster.ring(), refill, reports)
             except Unavailable:
                 # The change goes on after an election, so use the time that was given.

@@ -20,6 +20,7 @@ from ...clients.cli.common import WrongUsage
 from ...clients.cli.values import ShellPath
 from ...clients.errors import CoterieError
 from ..admin.administration import Administration
+from ..admin.report import decode_all
 from ..files import sync_directory, sync_file
 from ..storage import backup
 from ..storage.progress import Progress
@@ -128,10 +129,10 @@ def _save(file: Path, endpoints: str, force: bool, progress: Progress) -> Backup
 
 def _estimate(cluster: Administration) -> int:
     """The bytes of each group's body files and latest snapshot."""
-    sizes: dict[str, int] = {}
-    for report in cluster.described().values():
-        for number, group in report["raft"]["groups"].items():
-            size = group.get("body_bytes", 0) + (group.get("snapshot") or {}).get("bytes", 0)
+    sizes: dict[int, int] = {}
+    for report in decode_all(cluster.described()).values():
+        for number, group in report.raft.groups.items():
+            size = group.body_bytes + (group.snapshot.bytes if group.snapshot else 0)
             sizes[number] = max(size, sizes.get(number, 0))
     return sum(sizes.values())
 

@@ -11,8 +11,8 @@ import select
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple, NoReturn
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple, NoReturn
 
 import click
 from rich.console import Console, Group, RenderableType
@@ -20,6 +20,7 @@ from rich.live import Live
 from rich.text import Text
 
 from ...clients.config.parsing import describe_bytes
+from ..admin.report import Process, Responses, Traffic
 from ..admin.status import Observer, Status, fitted_table, queue_space, summary, to_table
 from ..monitoring.counters import quantile_s
 from .common import checking, endpoints_option, listed
@@ -63,19 +64,20 @@ def node_rates(before: Sample, after: Sample) -> list[list[str]]:
         if old is None or new is None:
             rows.append([name, *["-"] * (len(RATES) - 1)])
             continue
-        turns = new["turns"] - old["turns"]
-        operations = new["operations"] - old["operations"]
+        turns = new.turns - old.turns
+        operations = new.operations - old.operations
+        traffic = _traffic_between(old, new)
         rows.append([
             name,
             _rate(operations, seconds),
             _rate(turns, seconds),
             f"{operations / turns:.1f}" if turns else "-",
-            *(_rate(_traffic(new, way) - _traffic(old, way), seconds)
-              for way in ("frames_in", "frames_out")),
-            *(describe_bytes(round((_traffic(new, way) - _traffic(old, way)) / seconds))
-              for way in ("bytes_in", "bytes_out")),
-            _rate(sum(new["dropped"].values()) - sum(old["dropped"].values()), seconds),
-            f"{100 * (new['cpu_s'] - old['cpu_s']) / seconds:.0f} %",
+            _rate(traffic.frames_in, seconds),
+            _rate(traffic.frames_out, seconds),
+            describe_bytes(round(traffic.bytes_in / seconds)),
+            describe_bytes(round(traffic.bytes_out / seconds)),
+            _rate(sum(new.dropped.values()) - sum(old.dropped.values()), seconds),
+            f"{100 * (new.cpu_s - old.cpu_s) / seconds:.0f} %",
         ])  # fmt: skip
     return rows
 
@@ -89,16 +91,14 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
     for _, old, new in _pairs(before.status, after.status):
         if old is None or new is None:
             continue
-        for plugin, counted in new["answers"].items():
-            known = old["answers"].get(plugin)
-            buckets = _difference(
-                counted["answer"]["buckets"], known and known["answer"]["buckets"]
-            )
+        for plugin, counted in new.answers.items():
+            known = old.answers.get(plugin, Responses())
+            buckets = _difference(counted.answer.buckets, known.answer.buckets)
             total = responses.setdefault(plugin, [0] * len(buckets))
             responses[plugin] = [a + b for a, b in zip(total, buckets, strict=True)]
-            failed = _failures(counted) - (_failures(known) if known else 0)
+            failed = _failures(counted) - _failures(known)
             failures[plugin] = failures.get(plugin, 0) + failed
-            done = counted["operations"] - (known["operations"] if known else 0)
+            done = counted.operations - known.operations
             operations[plugin] = operations.get(plugin, 0) + done
     now = _now(after.status)
     usual = [plugin for plugin in GAUGES if responses and (plugin in now or plugin in responses)]
@@ -132,22 +132,20 @@ def _count(count: int) -> str:
     return str(count)
 
 
-def _pairs(
-    before: Status, after: Status
-) -> Iterator[tuple[str, dict[str, Any] | None, dict[str, Any] | None]]:
+def _pairs(before: Status, after: Status) -> Iterator[tuple[str, Process | None, Process | None]]:
     """Each node's name and its old and new process report; None if silent or restarted."""
-    known = {name: report["process"] for name, _, report in before.nodes if report is not None}
+    known = {name: report.process for name, _, report in before.nodes if report is not None}
     for name, _, report in after.nodes:
-        new = report["process"] if report is not None else None
+        new = report.process if report is not None else None
         old = known.get(name)
         if old is not None and new is not None and _restarted(old, new):
             old = None
         yield name, old, new
 
 
-def _restarted(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+def _restarted(old: Process, new: Process) -> bool:
     """In a container, a restarted process may have the same pid."""
-    return bool(old["pid"] != new["pid"] or new["cpu_s"] < old["cpu_s"])
+    return old.pid != new.pid or new.cpu_s < old.cpu_s
 
 
 def _now(status: Status) -> Mapping[str, Mapping[str, int]]:
@@ -156,23 +154,32 @@ def _now(status: Status) -> Mapping[str, Mapping[str, int]]:
     for name, _, report in status.nodes:
         if report is None:
             continue
-        for plugin in dict.fromkeys([*GAUGES, *report["process"]["answers"]]):
-            if plugin in report and (name == status.leader or plugin in ("queue", "mesi")):
-                gauges = report[plugin]["homes"] if plugin == "mesi" else report[plugin]
-                counts = {key: value for key, value in gauges.items() if type(value) is int}
-                totals.setdefault(plugin, Counter()).update(counts)
+        for plugin in dict.fromkeys([*GAUGES, *report.process.answers]):
+            gauges = report.gauges(plugin)
+            if gauges is not None and (name == status.leader or plugin in ("queue", "mesi")):
+                totals.setdefault(plugin, Counter()).update(gauges)
     return totals
 
 
-def _traffic(process: Mapping[str, Any], way: str) -> int:
-    return sum(role[way] for role in process["bus"].values())
+def _traffic_between(old: Process, new: Process) -> Traffic:
+    """What passed through all of a node's sockets between two reports."""
+
+    def growth(figure: Callable[[Traffic], int]) -> int:
+        return sum(map(figure, new.bus.values())) - sum(map(figure, old.bus.values()))
+
+    return Traffic(
+        frames_in=growth(lambda role: role.frames_in),
+        frames_out=growth(lambda role: role.frames_out),
+        bytes_in=growth(lambda role: role.bytes_in),
+        bytes_out=growth(lambda role: role.bytes_out),
+    )
 
 
-def _failures(counted: Mapping[str, Any]) -> int:
-    return sum(counted["failures"].values())
+def _failures(counted: Responses) -> int:
+    return sum(counted.failures.values())
 
 
-def _difference(new: list[int], old: list[int] | None) -> list[int]:
+def _difference(new: list[int], old: list[int]) -> list[int]:
     return [a - b for a, b in zip(new, old or [0] * len(new), strict=True)]
 
 

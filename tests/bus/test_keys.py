@@ -13,6 +13,7 @@ import coterie
 from coterie.bus.security.keys import KeyFileError
 from coterie.clients.config import key_files as keys
 from coterie.nodes.admin.diagnosis import loaded_keys
+from coterie.nodes.admin.report import decode_all
 from coterie.nodes.admin.rotation import rotate
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 
@@ -231,10 +232,10 @@ def test_each_node_derives_another_key_from_a_copied_file(path):
 def test_status_names_a_missed_step_a_lost_file_and_a_valid_cluster_key():
     def found(ours=("c",), **changes):
         same = {"own": "k", "cluster": ["c"], "admins": ["a"], "failure": ""}
-        same |= {"admits_cluster_key": False, "members": ["k", "other"]}
+        same |= {"admits_cluster_key": False, "members": {"k": "n1", "other": "n2"}}
         n1, n2 = same | {"owner": "n1"}, same | {"owner": "n2"} | changes
         processes = {"n1": {"keys": n1}, "n2": {"keys": n2}, "old": {}}
-        reports = {name: {"process": process} for name, process in processes.items()}
+        reports = decode_all({name: {"process": process} for name, process in processes.items()})
         return " ".join(problem.message for problem in loaded_keys.problems(reports, ours))
 
     assert not found(own="other")
@@ -243,6 +244,7 @@ def test_status_names_a_missed_step_a_lost_file_and_a_valid_cluster_key():
     assert "n2 runs on the keys that it loaded earlier: gone" in found(failure="gone")
     assert "n2 has a copy of n1's" in found(owner="n1")
     assert "still opens every port" in found(own="", admits_cluster_key=True)
-    replaced = found(own="new", members=["k", "new"])
+    replaced = found(own="new", members={"k": "n1", "new": "n2"})
     assert "n1 knows no other member's key" in replaced and "n2 knows" not in replaced
-    assert not found(own="new", members=["k", "other", "new"]) and not found(members=[])
+    assert not found(own="new", members={"k": "n1", "other": "n3", "new": "n2"})
+    assert not found(members={})

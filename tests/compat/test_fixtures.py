@@ -203,7 +203,7 @@ def test_scheduled_backups_go_on_in_a_released_directory(release, tmp_path):
         ((_, _, report),) = collect(cluster.endpoints, cluster.keys).nodes
     (kept,) = data.glob("scheduled/*.backup")
     assert kept != released
-    assert report["placement"]["backup_timestamp_seconds"] > 0
+    assert report.json["placement"]["backup_timestamp_seconds"] > 0
 
 
 @pytest.mark.slow

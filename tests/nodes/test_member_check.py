@@ -10,11 +10,13 @@ from click.testing import CliRunner
 
 from coterie.clients.errors import Unavailable
 from coterie.nodes import build, identity
-from coterie.nodes.admin.status import Observer, Status
+from coterie.nodes.admin.status import Observer
 from coterie.nodes.cli import members
 from coterie.nodes.cli.member_check import check
 from coterie.nodes.cli.members import _await
 from coterie.protocols.records import Identity
+
+from support.reports import status_of
 
 
 def report(name, cluster, release):
@@ -42,7 +44,7 @@ NODES = [report("a", 1, version("coterie")), report("b", 2, "0.1.0.dev0"), ("c",
     ],
 )
 def test_each_expectation_is_checked(arguments, code, text, tmp_path, monkeypatch):
-    monkeypatch.setattr(Observer, "sample", lambda *_, **__: Status(NODES, "a", True))
+    monkeypatch.setattr(Observer, "sample", lambda *_, **__: status_of(NODES, "a", True))
     for name in "ab":
         (tmp_path / name).mkdir()
         identity.save(tmp_path / name, Identity(1, name, 1))
@@ -56,7 +58,7 @@ def test_another_build_of_the_same_version_is_not_upgraded(tmp_path, monkeypatch
         (tmp_path / package / "inner").mkdir(parents=True)
         (tmp_path / package / "inner" / "module.py").write_text("before = 1")
     nodes = [report("a", 1, version("coterie"))]
-    monkeypatch.setattr(Observer, "sample", lambda *_, **__: Status(nodes, "a", True))
+    monkeypatch.setattr(Observer, "sample", lambda *_, **__: status_of(nodes, "a", True))
     assert CliRunner().invoke(check, "a --upgraded").exit_code == 0
     (tmp_path / "bus" / "inner" / "module.py").write_text("after = 1")
     done = CliRunner().invoke(check, "a --upgraded")
@@ -96,7 +98,7 @@ def wait_for_bodies(request, monkeypatch):
         monkeypatch.setattr(members, "time", clock)
         monkeypatch.setattr(members, "administration", lambda _: contextlib.nullcontext(cluster))
         monkeypatch.setattr(
-            Observer, "sample", lambda *_, **__: Status([("a", "", described()["a"])], "a", True)
+            Observer, "sample", lambda *_, **__: status_of([("a", "", described()["a"])], "a", True)
         )
         return CliRunner().invoke(members.member, f"{request.param} --timeout 2"), clock.now
 

@@ -2,10 +2,12 @@
 
 import pytest
 
-from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.admin.refill import Refill
-from coterie.nodes.admin.status import Status, queue_space, summary
+from coterie.nodes.admin.report import decode
+from coterie.nodes.admin.status import queue_space, summary
 from coterie.nodes.monitoring.reasons import Cause
+
+from support.reports import diagnosis_of, status_of
 
 MIB = 1 << 20
 NAMES = ("a", "b", "c")
@@ -42,7 +44,7 @@ def nodes():
 
 
 def observed(nodes):
-    return Status(nodes, "a", True, diagnose(nodes, True))
+    return status_of(nodes, "a", True, diagnosis_of(nodes, True))
 
 
 def test_each_node_and_the_largest_queues_are_shown(nodes):
@@ -88,7 +90,7 @@ def test_a_copy_that_waits_for_room_says_so_with_the_figures(nodes):
     (problem,) = observed(nodes).diagnosis.pending
     assert "c waits for room to copy 3.0 MiB" in problem.message and "1.0 MiB" in problem.message
     refill = Refill()
-    refill.update(report for _, _, report in nodes)
+    refill.update(decode(report) for _, _, report in nodes)
     assert refill.note == str(problem)
 
 

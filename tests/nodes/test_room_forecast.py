@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from coterie.__main__ import cli
 from coterie.nodes.admin.diagnosis import Diagnosis, room
+from coterie.nodes.admin.report import decode_all
 from coterie.nodes.cli import members
 from coterie.nodes.monitoring.reasons import Cause
 from coterie.protocols.placement.balance import place_evenly
@@ -37,12 +38,16 @@ def site(names, full, zones="", waiting=()):
     return {node: report(node) for node in names}
 
 
+def problems_of(reports):
+    return room.problems(decode_all(reports))
+
+
 def test_a_cluster_with_room_has_no_warning():
-    assert room.problems(site("abcd", 0.6)) == []
+    assert problems_of(site("abcd", 0.6)) == []
 
 
 def test_a_cluster_that_could_not_repair_a_loss_says_so():
-    (reason,) = room.problems(site("abcd", 0.8))
+    (reason,) = problems_of(site("abcd", 0.8))
     assert reason.code == Cause.NO_ROOM_TO_REPAIR
     assert "the loss of a or b or c or d" in str(reason) and "lacks 18.5 MiB of memory" in str(
         reason
@@ -50,18 +55,18 @@ def test_a_cluster_that_could_not_repair_a_loss_says_so():
 
 
 def test_three_nodes_repair_nothing_and_so_need_no_room():
-    assert room.problems(site("abc", 0.99)) == []
+    assert problems_of(site("abc", 0.99)) == []
 
 
 def test_nodes_of_an_older_release_give_no_forecast():
     reports = site("abcd", 0.8)
     for report in reports.values():
         del report["placement"]["room"]
-    assert room.problems(reports) == room.Forecast(reports).lacks_without("a") == []
+    assert problems_of(reports) == room.Forecast(decode_all(reports)).lacks_without("a") == []
 
 
 def test_a_waiting_move_names_its_node_and_what_it_lacks():
-    (reason,) = room.problems(site("abcd", 0.8, waiting=[[3, "b", "disk space", 5 * MIB]]))
+    (reason,) = problems_of(site("abcd", 0.8, waiting=[[3, "b", "disk space", 5 * MIB]]))
     assert reason.code == Cause.MOVE_WAITS
     assert "b waits for room to copy" in str(reason) and "5.0 MiB of disk space" in str(reason)
 
@@ -86,7 +91,7 @@ def test_a_removal_that_cannot_fit_must_be_forced(monkeypatch, full, flags, is_r
 def test_member_wait_passes_over_a_move_that_has_no_room(remaining, is_complete):
     cluster = MagicMock()
     cluster.members.return_value, cluster.ring.return_value = [], Ring(1, 3, (), remaining)
-    problems = room.problems(site("abcd", 0.8, waiting=[[3, "b", "memory", MIB]]))
+    problems = problems_of(site("abcd", 0.8, waiting=[[3, "b", "memory", MIB]]))
     found = Diagnosis(*[0] * len(Diagnosis._fields))._replace(problems=problems)
     _, obstacle = members._obstacle(cluster, found, MagicMock(nodes=()))
     assert (not obstacle) == is_complete

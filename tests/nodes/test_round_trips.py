@@ -5,6 +5,7 @@ from itertools import permutations
 import pytest
 
 from coterie.nodes.admin.diagnosis import round_trips
+from coterie.nodes.admin.report import decode_all
 from coterie.protocols.placement.balance import choose_leaders, place_evenly
 from coterie.protocols.placement.zones import spread
 from coterie.protocols.raft.timing.round_trips import WINDOW_S, RoundTrips
@@ -18,7 +19,8 @@ def warnings(extra_s, nodes="abc", avoid_leading=(), at=21, silent=""):
             measured[node].on_response(peer, second, second + 0.001 + extra_s({node, peer}, second))
     reports = {node: {"raft": {"round_trips": measured[node].status(at)}} for node in nodes}
     reports.pop(silent, None)
-    return [reason.message for reason in round_trips.warnings(reports, avoid_leading, {})]
+    found = round_trips.warnings(decode_all(reports), avoid_leading, {})
+    return [reason.message for reason in found]
 
 
 def distant(pair, second):
@@ -75,7 +77,7 @@ def test_only_distant_nodes_are_named_though_few_links_are_measured(count, avoid
                 time_ms = 80 if leader in far or peer in far else 1
                 times = {"median_ms": time_ms, "high_ms": time_ms}
                 reports[leader]["raft"]["round_trips"][peer] = times
-        found = [reason.message for reason in round_trips.warnings(reports, avoiding, zones)]
+        found = [one.message for one in round_trips.warnings(decode_all(reports), avoiding, zones)]
         assert bool(found) != avoids, (far, found)
         assert all({*message.split()} & {*far} for message in found), (far, found)
 
@@ -86,6 +88,7 @@ def test_only_distant_nodes_are_named_though_few_links_are_measured(count, avoid
 )
 def test_a_distant_node_that_leads_every_partition_is_named(times_ms, avoiding, named):
     peers = {n: {"median_ms": ms, "high_ms": ms} for n, ms in zip("ab", times_ms, strict=False)}
-    found = round_trips.warnings({"c": {"raft": {"round_trips": peers}}}, list(avoiding), {})
+    reports = decode_all({"c": {"raft": {"round_trips": peers}}})
+    found = round_trips.warnings(reports, list(avoiding), {})
     expected = ["a round trip to c takes 80 ms or more"] if named else []
     assert [reason.message.split(",")[0] for reason in found] == expected

@@ -9,8 +9,7 @@ from click.testing import CliRunner
 
 from coterie.__main__ import cli
 from coterie.nodes.admin import status as statuses
-from coterie.nodes.admin.diagnosis import diagnose
-from coterie.nodes.admin.status import Status, queue_space, round_trip_line, rows, summary, to_json
+from coterie.nodes.admin.status import queue_space, round_trip_line, rows, summary, to_json
 from coterie.nodes.cli import member_check, members
 from coterie.nodes.cli.status import RingView, show_queues
 from coterie.nodes.gateway.dashboard.overview import Overview
@@ -20,6 +19,8 @@ from coterie.protocols.placement.messages import MemberRow, Ring, RingRow
 from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.users.rules import NODE
 from coterie.protocols.versions import CLUSTER
+
+from support.reports import diagnosis_of, status_of
 
 RING = Ring(1, 3, (RingRow(1, tuple("abc"), tuple((name, True) for name in "abc"), False),), 0)
 
@@ -65,7 +66,7 @@ def replaced(**more):
 
 
 def observed(nodes, quorum=True, slow=frozenset()):
-    return Status(nodes, "a" * quorum, quorum, diagnose(nodes, quorum, slow=slow), slow)
+    return status_of(nodes, "a" * quorum, quorum, diagnosis_of(nodes, quorum, slow=slow), slow)
 
 
 def codes(problems):

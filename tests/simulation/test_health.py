@@ -10,7 +10,6 @@ import pytest
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
-from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
 from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
@@ -18,6 +17,8 @@ from coterie.protocols.raft.messages import Introduce
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, VOTERS_MAX
 from coterie.protocols.replica.body_files import Ledger
+
+from support.reports import diagnosis_of
 
 PARTITIONS = 4
 
@@ -146,7 +147,7 @@ class Cluster:
         earlier = self.reports(released)
         self.run(0.2)
         quorum = any(node.leads() for node in self.nodes.values())
-        found = diagnose(self.reports(released), quorum, earlier)
+        found = diagnosis_of(self.reports(released), quorum, earlier)
         return {problem.code: problem.groups for problem in found.problems}, found.tolerates
 
 
@@ -304,7 +305,7 @@ def test_a_voter_is_unhealthy_until_it_has_the_bodies_of_its_snapshot(leads):
     cluster.add_body_file(cluster.others(name))
     cluster.run(LAG_S + 1, healthy=cluster.others(name), unhealthy=[name])
     assert cluster.health(name) == {"bodies_missing": (0,)}
-    [problem] = diagnose(cluster.reports(), True).problems
+    [problem] = diagnosis_of(cluster.reports(), True).problems
     assert problem.code == "bodies_missing"
     del cluster.repair(name).on_fetched
     cluster.until_healthy()
@@ -401,10 +402,10 @@ def test_a_group_that_has_a_leader_but_cannot_commit_is_unavailable():
         cluster.raft(name).on_durable = lambda write_number: None
     cluster.write(1)
     cluster.run(LAG_S - 1, healthy=cluster.nodes)
-    assert not diagnose(cluster.reports(), True, cluster.reports()).errors
+    assert not diagnosis_of(cluster.reports(), True, cluster.reports()).errors
     cluster.run(1.5)
     assert all(1 in cluster.health(name)["behind"] for name in cluster.nodes)
-    (error,) = diagnose(cluster.reports(), True, cluster.reports()).errors
+    (error,) = diagnosis_of(cluster.reports(), True, cluster.reports()).errors
     assert (error.code, error.groups) == ("unavailable", (1,))
 
 
@@ -434,7 +435,7 @@ def test_two_lost_disks_of_three_call_for_recovery(released):
     cluster.wipe("node2")
     cluster.wipe("node3")
     cluster.run(3)
-    (error,) = diagnose(cluster.reports(released), quorum=False).errors
+    (error,) = diagnosis_of(cluster.reports(released), quorum=False).errors
     assert error.code == "majority_lost" and "coterie recover" in error.next_step
     assert f"groups 0 to {PARTITIONS}" in error.message
 
@@ -452,12 +453,12 @@ def test_a_second_lost_disk_during_a_refill_calls_for_recovery():
     cluster.starve("node2")
     cluster.run(2, unhealthy=cluster.nodes)
     nodes = cluster.reports()
-    (error,) = diagnose(nodes, quorum=True).errors
+    (error,) = diagnosis_of(nodes, quorum=True).errors
     assert (error.code, error.groups) == ("majority_lost", (3,))
     assert "coterie recover" in error.next_step
     # As a survivor of an earlier release does, which then refills the learner.
     nodes[0][2]["raft"]["groups"]["3"] |= {"role": "leader", "leader": "node1"}
-    assert [error.code for error in diagnose(nodes, quorum=True).errors] == ["last_replica"]
+    assert [error.code for error in diagnosis_of(nodes, quorum=True).errors] == ["last_replica"]
 
 
 def test_the_grace_of_a_hung_leader_does_not_shorten_the_allowance_for_elections():
@@ -492,7 +493,7 @@ def test_periodic_checks_are_skipped_only_while_all_groups_hibernate():
 
 
 def withheld_vote(cluster, name):
-    problems = diagnose(cluster.reports(), quorum=False).problems
+    problems = diagnosis_of(cluster.reports(), quorum=False).problems
     return next(p for p in problems if p.code == "vote_withheld" and p.message.startswith(name))
 
 
@@ -544,7 +545,9 @@ def test_a_foreign_peer_makes_the_node_unhealthy_and_fails_the_status():
         cluster.raft("node1").on_foreign_frame("node3", 0xABC)
         cluster.run(0.5)
     assert cluster.health("node1") == {"foreign_cluster": ()}
-    assert [p.code for p in diagnose(cluster.reports(), quorum=True).errors] == ["foreign_cluster"]
+    assert [p.code for p in diagnosis_of(cluster.reports(), quorum=True).errors] == [
+        "foreign_cluster"
+    ]
 
 
 def test_a_node_that_detects_its_rollback_gets_no_lag_allowance():
@@ -561,24 +564,24 @@ def test_full_disks_are_a_warning_until_they_are_a_majority():
     cluster.run(0.2)
     nodes = cluster.reports(released=True)
     nodes[0][2]["process"]["disk_full"] = True
-    found = diagnose(nodes, quorum=True)
+    found = diagnosis_of(nodes, quorum=True)
     assert [p.code for p in found.problems] == ["disk_full"]
     assert (found.errors, found.tolerates) == ([], 0)
     nodes[1][2]["process"]["disk_full"] = True
-    assert [p.code for p in diagnose(nodes, quorum=True).errors] == ["unavailable"]
+    assert [p.code for p in diagnosis_of(nodes, quorum=True).errors] == ["unavailable"]
 
 
 def test_a_second_cluster_id_is_an_error():
     nodes = Cluster().reports(released=True)
     nodes[0][2]["cluster"] = 0xABC
-    (error,) = diagnose(nodes, quorum=True).errors
+    (error,) = diagnosis_of(nodes, quorum=True).errors
     assert "node1 is in cluster 0000000000000abc" in error.message
 
 
 def test_a_reason_from_a_newer_release_is_shown():
     nodes = Cluster().reports()
     nodes[0][2]["process"]["health"] = [{"code": "new", "message": "a", "next_step": "b", "x": 1}]
-    assert "a; b" in map(str, diagnose(nodes, quorum=True).problems)
+    assert "a; b" in map(str, diagnosis_of(nodes, quorum=True).problems)
 
 
 def with_keys(nodes):
@@ -595,11 +598,11 @@ def with_keys(nodes):
 @pytest.mark.parametrize("own", ["", "key of node1"])
 def test_a_member_with_a_wrong_key_is_named_and_the_network_is_not_blamed(own):
     nodes = with_keys(Cluster().reports())
-    assert not diagnose(nodes, quorum=True).problems
+    assert not diagnosis_of(nodes, quorum=True).problems
     process = nodes[2][2]["process"]
     process["keys"]["own"] = own
     process["health"] = [{"code": "no_leader", "message": "a", "next_step": "check its network"}]
-    found = diagnose(nodes, quorum=True)
+    found = diagnosis_of(nodes, quorum=True)
     assert "the members refuse node3" in found.problems[0].message and found.pending
     assert all("restart node3 with its own node.key" in p.next_step for p in found.problems)
 
@@ -608,7 +611,7 @@ def test_a_removal_names_the_key_and_the_node_that_it_may_wait_for():
     nodes = with_keys(Cluster().reports())
     for _, _, report in nodes:
         report["placement"]["nodes"]["node1"] = "leaving"
-    problems = diagnose([*nodes[:2], ("node3", "node3", None)], quorum=True).problems
+    problems = diagnosis_of([*nodes[:2], ("node3", "node3", None)], quorum=True).problems
     assert (
         "node1 is leaving, and its key is not revoked yet; the removal may wait until you start or"
         " remove node3"
@@ -621,7 +624,7 @@ def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
     report = copy.deepcopy(nodes[0][2]) | {"node": "node9"}
     if not was_member:  # It still gets the cluster's id from its peers.
         report["raft"]["groups"]["0"]["applied"] = 0
-    (problem,) = diagnose([*nodes, ("node9", "node9", report)], quorum=True).problems
+    (problem,) = diagnosis_of([*nodes, ("node9", "node9", report)], quorum=True).problems
     assert ("removed, but still running" if was_member else "member add") in str(problem)
 
 
@@ -648,14 +651,14 @@ def test_an_empty_member_that_reaches_no_peer_is_not_to_be_added(is_claimed):
     cluster.run(2.5)
     own = str(cluster.reasons("node3")[0])
     assert ("member add" in own, "--peers" in own) == (not is_claimed, is_claimed)
-    found = " ".join(map(str, diagnose(cluster.reports(), quorum=True).problems))
+    found = " ".join(map(str, diagnosis_of(cluster.reports(), quorum=True).problems))
     assert "node3 is a member with an empty disk, and gets no response from node1, node2" in found
     assert "as its --peers" in found and "member add" not in found
 
 
 def test_recovery_is_not_suggested_while_a_cluster_may_be_serving():
     def advice(nodes):
-        return " ".join(problem.next_step for problem in diagnose(nodes, quorum=False).errors)
+        return " ".join(problem.next_step for problem in diagnosis_of(nodes, quorum=False).errors)
 
     cluster = Cluster()
     other = cluster.reports()[0][2] | {"node": "node9", "cluster": 0xABC}
@@ -672,7 +675,7 @@ def test_status_names_the_node_whose_disk_is_slow(write_ms, codes):
     reports = Cluster().reports()
     [report] = [report for name, _, report in reports if name == "node2"]
     report["process"]["log_write_ms_recent"] = write_ms
-    problems = diagnose(reports, True).problems
+    problems = diagnosis_of(reports, True).problems
     assert [problem.code for problem in problems] == codes
     assert all("node2" in problem.message and "400 ms" in problem.message for problem in problems)
 

@@ -67,7 +67,7 @@ class Nodes:
 
     def cluster_versions(self):
         reports = [report for _, _, report in collect(self.endpoints, self.keys).nodes]
-        return {report and report["raft"].get("cluster_version", 1) for report in reports}
+        return {report and report.raft.cluster_version for report in reports}
 
     def finish_upgrade(self):
         with Administration(self.endpoints, wait_s=60, keys=self.keys) as cluster:

@@ -8,10 +8,11 @@ import pytest
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
-from coterie.nodes.admin.diagnosis import diagnose
 from coterie.protocols.placement.messages import Labels
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import CONFIGURATION, Configuration, EntryRecord
+
+from support.reports import diagnosis_of
 
 GROUPS = range(5)
 
@@ -80,7 +81,7 @@ class Site:
                 health = msgspec.to_builtins(node._health.check(node.now()))
                 report = node.engine.status() | {"process": {"disk_full": False, "health": health}}
             nodes.append((name, name, json.loads(json.dumps(report))))
-        return diagnose(nodes, self.leader(0) is not None)
+        return diagnosis_of(nodes, self.leader(0) is not None)
 
     def tolerated(self):
         return "".join(zone.name for zone in self.diagnose().zones if zone.loss_tolerated)

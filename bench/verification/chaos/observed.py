@@ -12,6 +12,7 @@ from typing import Any
 from ....clients.errors import CoterieError
 from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
 from ....nodes.admin.diagnosis import room
+from ....nodes.admin.report import decode_all
 from ....nodes.identity import FILE
 from ....nodes.local.cluster import LocalCluster
 from ....protocols.plugin import CONTROL
@@ -113,7 +114,8 @@ class ObservedCluster(LocalCluster):
                 found = _behind(described, incarnations)
                 if found:
                     return found
-                left = cluster.ring().remaining - len(room.waiting_groups(room.problems(described)))
+                waiting = room.waiting_groups(room.problems(decode_all(described)))
+                left = cluster.ring().remaining - len(waiting)
                 return f"{left} groups move" if left > 0 else ""
         except CoterieError as error:
             return str(error)

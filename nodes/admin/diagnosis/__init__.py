@@ -10,11 +10,10 @@ from typing import NamedTuple
 
 from ...monitoring.reasons import ADVISORY, CLUSTER_ERRORS, Reason
 from . import limits, loaded_keys, members, outages, processes, replicas, room, round_trips
-from .groups import Report
 from .survey import Node, Survey
 from .zones import Zone, layout_problems, list_zones, unused_labels
 
-__all__ = ["Diagnosis", "GroupSummary", "Node", "Report", "diagnose"]
+__all__ = ["Diagnosis", "GroupSummary", "Node", "diagnose"]
 
 
 class GroupSummary(NamedTuple):
@@ -85,7 +84,7 @@ def _warnings(
     """In the order in which the operator sees them."""
     reports = survey.reports
     of_members = {name: report for name, report in reports.items() if name in survey.members}
-    wrong_keys = loaded_keys.wrong_keys(reports, survey.newest["node"])
+    wrong_keys = loaded_keys.wrong_keys(reports, survey.newest.node)
     return [
         *wrong_keys.values(),
         *members.silent(survey, bool(cluster_keys)),

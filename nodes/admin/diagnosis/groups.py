@@ -9,35 +9,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import Any
-
-import msgspec
 
 from ....protocols.placement.zones import choose_voters
 from ....protocols.plugin import CONTROL, GroupId
 from ....protocols.records import VOTERS_MAX
-from ...monitoring.reasons import Cause, Reason, disk_full
-
-Report = dict[str, Any]
-
-
-def own_reasons(report: Report) -> list[Reason]:
-    process = report["process"]
-    if "health" in process:
-        return msgspec.convert(process["health"], list[Reason])
-    return [disk_full(report["node"])] if process["disk_full"] else []
+from ...monitoring.reasons import Cause
+from ..report import NO_REPLICA, GroupMember, Replica, Report
 
 
-def _replicas(reports: Iterable[Report], group: GroupId) -> dict[str, Report]:
-    return {r["node"]: state for r in reports if (state := r["raft"]["groups"].get(str(group)))}
+def _replicas(reports: Iterable[Report], group: GroupId) -> dict[str, Replica]:
+    return {r.node: r.raft.groups[group] for r in reports if group in r.raft.groups}
 
 
-def _most_advanced(replicas: Iterable[Report]) -> Report:
-    return max(replicas, key=lambda state: (state["commit"], state["last_index"]), default={})
+def _most_advanced(replicas: Iterable[Replica]) -> Replica:
+    return max(replicas, key=lambda state: (state.commit, state.last_index), default=NO_REPLICA)
 
 
-def _members(replicas: Iterable[Report]) -> dict[str, Report]:
-    return {member["node"]: member for member in _most_advanced(replicas).get("members", ())}
+def _members(replicas: Iterable[Replica]) -> dict[str, GroupMember]:
+    return {member.node: member for member in _most_advanced(replicas).members}
 
 
 class GroupView:
@@ -54,25 +43,23 @@ class GroupView:
         self.number = number
         self._reports = reports
         self._replicas = _replicas(reports.values(), number)
-        self._goal = max((s["commit"] for s in _replicas(earlier, number).values()), default=0)
+        self._goal = max((s.commit for s in _replicas(earlier, number).values()), default=0)
         self._control = _members(_replicas(reports.values(), CONTROL).values())
         self.members = _members(self._replicas.values())
-        self.voters = [name for name, member in self.members.items() if member["voter"]]
-        self._voter_sets = _most_advanced(self._replicas.values()).get("joint") or [self.voters]
+        self.voters = [name for name, member in self.members.items() if member.voter]
+        self._voter_sets = _most_advanced(self._replicas.values()).joint or [self.voters]
         full = number == CONTROL and len(self.voters) >= VOTERS_MAX
         self.expected = [n for n in (self.voters if full else self.members) if n not in dead]
         """The nodes that vote or are about to."""
         if number == CONTROL and zones:
             self.expected = list(choose_voters(self._voter_sets[-1], zones, list(reports)))
         # A follower's word counts: the leader may only be unreachable from here.
-        self.led = any(state["leader"] for state in self._replicas.values())
+        self.led = any(state.leader for state in self._replicas.values())
 
     @property
     def leader(self) -> str:
         """The responding node that claims to lead in the highest term, or ""."""
-        claims = [
-            (s["term"], n if s["role"] == "leader" else "") for n, s in self._replicas.items()
-        ]
+        claims = [(s.term, n if s.leads else "") for n, s in self._replicas.items()]
         return max(claims, default=(0, ""))[1]
 
     @property
@@ -102,7 +89,7 @@ class GroupView:
         intact = [name for name in self.voters if not self._wiped(name)]
         if self.voters and self.spare(intact) < 0:
             # Before release 0.2, the last of two voters could lead on with the learner's vote.
-            leads = any(self._replicas.get(name, {}).get("role") == "leader" for name in intact)
+            leads = any(self._replicas.get(name, NO_REPLICA).leads for name in intact)
             heals = quorum and leads and len(self.voters) == 2 < len(self.members)
             return Cause.LAST_REPLICA if heals else Cause.MAJORITY_LOST
         writable = self.spare([name for name in intact if not self._disk_full(name)]) >= 0
@@ -119,11 +106,11 @@ class GroupView:
     def _stalled(self) -> bool:
         """Whether the leader has long had entries to commit, and still commits none."""
         return any(
-            state["role"] == "leader"
-            and state["commit"] <= self._goal < state["last_index"]
+            state.leads
+            and state.commit <= self._goal < state.last_index
             and any(
                 reason.code == Cause.BEHIND and self.number in reason.groups
-                for reason in own_reasons(self._reports[name])
+                for reason in self._reports[name].reasons
             )
             for name, state in self._replicas.items()
         )
@@ -133,9 +120,9 @@ class GroupView:
         state = self._replicas.get(name)
         if state is None or name not in self.voters or self._wiped(name):
             return Cause.NOT_VOTER
-        if not state["leader"]:
+        if not state.leader:
             return Cause.NO_LEADER
-        if state["applied"] < self._goal or self.members[name] not in state["members"]:
+        if state.applied < self._goal or self.members[name] not in state.members:
             return Cause.BEHIND
         return None
 
@@ -147,24 +134,25 @@ class GroupView:
             for name in self.voters
             if self.defect(name) is None
             and not self._disk_full(name)
-            and not self._replicas[name].get("missing_bodies")
+            and not self._replicas[name].missing_bodies
             and not any(
                 self.number in reason.groups or reason.code == Cause.DISK_HANGS
-                for reason in own_reasons(self._reports[name])
+                for reason in self._reports[name].reasons
             )
         ]
 
     def _disk_full(self, name: str) -> bool:
-        return name in self._reports and bool(self._reports[name]["process"]["disk_full"])
+        return name in self._reports and self._reports[name].process.disk_full
 
     def _wiped(self, name: str) -> bool:
         """Whether the node no longer has the data directory with which it joined this group."""
-        recorded, report = self.members[name]["incarnation"], self._reports.get(name)
+        recorded = self.members[name].incarnation
+        report = self._reports.get(name)
         if not recorded:
             return False
         if report is not None:
-            if "incarnation" in report["process"]:
-                return bool(int(report["process"]["incarnation"], 16) != recorded)
-            if not report["raft"]["groups"]["0"]["last_index"]:
+            if report.process.incarnation is not None:
+                return int(report.process.incarnation, 16) != recorded
+            if not report.control.last_index:
                 return True
-        return name in self._control and self._control[name]["incarnation"] not in (0, recorded)
+        return name in self._control and self._control[name].incarnation not in (0, recorded)

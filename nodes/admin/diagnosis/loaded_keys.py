@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from ...monitoring.reasons import Cause, Reason
+from ..report import LoadedKeys, Report
 
 COLUMNS = ("NODE", "OWN KEY", "CLUSTER KEYS", "ADMIN KEYS")
 SHOWN = 8
 """Characters of a public key in the table."""
 
-Reports = Mapping[str, Mapping[str, Any]]
+Reports = Mapping[str, Report]
 
 
 def rows(reports: Reports) -> list[tuple[str, ...]]:
@@ -19,8 +19,9 @@ def rows(reports: Reports) -> list[tuple[str, ...]]:
     return [
         (
             name,
-            keys["own"][:SHOWN] or "none",
-            *(" ".join(key[:SHOWN] for key in keys[field]) for field in ("cluster", "admins")),
+            keys.own[:SHOWN] or "none",
+            " ".join(key[:SHOWN] for key in keys.cluster),
+            " ".join(key[:SHOWN] for key in keys.admins),
         )
         for name, keys in _loaded(reports).items()
     ]
@@ -29,7 +30,7 @@ def rows(reports: Reports) -> list[tuple[str, ...]]:
 def wrong_keys(reports: Reports, newest: str) -> dict[str, Reason]:
     """The members whose own key is not the one that the node `newest` lists for them."""
     loaded = _loaded(reports)
-    listed = loaded[newest]["members"] if newest in loaded else {}
+    listed = loaded[newest].members if newest in loaded else {}
     return {
         name: Reason(
             Cause.KEYS,
@@ -37,7 +38,7 @@ def wrong_keys(reports: Reports, newest: str) -> dict[str, Reason]:
             f"restart {name} with its own node.key; if that is lost, remove and add the node",
         )
         for key, name in listed.items()
-        if name in loaded and loaded[name]["own"] != key
+        if name in loaded and loaded[name].own != key
     }
 
 
@@ -45,16 +46,16 @@ def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
     """`ours` are the cluster keys in the caller's file, which a rotation changes first."""
     loaded = _loaded(reports)
     for name, keys in loaded.items():
-        if keys["failure"]:
-            message = f"{name} runs on the keys that it loaded earlier: {keys['failure']}"
+        if keys.failure:
+            message = f"{name} runs on the keys that it loaded earlier: {keys.failure}"
             yield Reason(Cause.KEYS, message, "correct the file before the node restarts")
-        if keys["owner"] != name:
+        if keys.owner != name:
             yield Reason(
                 Cause.KEYS,
-                f"{name} has a copy of {keys['owner']}'s key file, which its removal cannot revoke",
+                f"{name} has a copy of {keys.owner}'s key file, which its removal cannot revoke",
                 f"remove {name}, delete the copy, and add it with a key from 'coterie keys add'",
             )
-        if not keys["admits_cluster_key"] and any(_outlived(keys, one) for one in loaded.values()):
+        if not keys.admits_cluster_key and any(_outlived(keys, one) for one in loaded.values()):
             yield Reason(
                 Cause.KEYS,
                 f"{name} knows no other member's key: all were replaced while it was away",
@@ -63,9 +64,9 @@ def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
             )
     steps: dict[tuple[str, ...], list[str]] = {}
     for name, keys in loaded.items():
-        steps.setdefault((*keys["cluster"], "", *keys["admins"]), []).append(name)
+        steps.setdefault((*keys.cluster, "", *keys.admins), []).append(name)
     parties = [", ".join(names) for names in steps.values()]
-    if loaded and ours and all(keys["cluster"] != [*ours] for keys in loaded.values()):
+    if loaded and ours and all(keys.cluster != [*ours] for keys in loaded.values()):
         parties.append("this command")
     if len(parties) > 1:
         yield Reason(
@@ -73,8 +74,8 @@ def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
             f"the key files are at different steps of a rotation ({'; '.join(parties)})",
             "copy the latest files to where they are used before the next step of 'keys rotate'",
         )
-    own = [name for name, keys in loaded.items() if keys["own"]]
-    if own and any(keys["admits_cluster_key"] for keys in loaded.values()):
+    own = [name for name, keys in loaded.items() if keys.own]
+    if own and any(keys.admits_cluster_key for keys in loaded.values()):
         yield Reason(
             Cause.KEYS,
             "the cluster key still opens every port, because not every member's own key is listed",
@@ -83,11 +84,11 @@ def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
         )
 
 
-def _outlived(keys: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def _outlived(keys: LoadedKeys, other: LoadedKeys) -> bool:
     """Whether a node is all that its list has in common with the later list of another."""
-    common = {*keys["members"]} & {*other["members"]}
-    return common == {keys["own"]} and other["own"] in {*other["members"]} - common
+    common = keys.members.keys() & other.members.keys()
+    return common == {keys.own} and other.own in other.members.keys() - common
 
 
-def _loaded(reports: Reports) -> dict[str, Any]:
-    return {name: keys for name, one in reports.items() if (keys := one["process"].get("keys"))}
+def _loaded(reports: Reports) -> dict[str, LoadedKeys]:
+    return {name: one.process.keys for name, one in reports.items() if one.process.keys}

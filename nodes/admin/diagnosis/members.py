@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator, Mapping
 
 from ...monitoring.reasons import WAIT, Cause, Reason, describe_groups
 from .outages import SLOW_STEP
-from .survey import Survey, applied
+from .survey import Survey
 
 
 def silent(survey: Survey, has_keys: bool) -> Iterator[Reason]:
-    responding = [*survey.reports, *(report["node"] for report in survey.foreign)]
+    responding = [*survey.reports, *(report.node for report in survey.foreign)]
     for name in survey.members:
         if name in survey.dead:
             continue
@@ -51,10 +51,10 @@ def outsiders(survey: Survey) -> Iterator[Reason]:
     reports, members = survey.reports, survey.members
     outside = [name for name in reports if members and name not in members]
     # Only a node that was a member has applied entries.
-    if removed := ", ".join(name for name in outside if applied(reports[name])):
+    if removed := ", ".join(name for name in outside if reports[name].control.applied):
         step = "stop them, and disable their services"
         yield Reason(Cause.NOT_MEMBER, f"removed, but still running: {removed}", step)
-    if others := ", ".join(name for name in outside if not applied(reports[name])):
+    if others := ", ".join(name for name in outside if not reports[name].control.applied):
         message = f"{others} answer but are not members, and store nothing"
         yield Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT")
 
@@ -69,7 +69,8 @@ def removal_obstacle(states: Mapping[str, str], excused: Collection[str]) -> str
 
 def removals(survey: Survey) -> list[Reason]:
     """A removal in progress is a problem if it is held up, or has a key to revoke."""
-    states, has_keys = survey.newest["placement"]["nodes"], survey.newest["process"].get("keys")
+    states = survey.newest.placement.nodes
+    has_keys = survey.newest.process.keys is not None
     obstacle = removal_obstacle(states, [*survey.reports, *survey.dead])
     return [
         Reason(

@@ -16,7 +16,8 @@ from ...monitoring.reasons import (
     full_majority,
     group_reasons,
 )
-from .groups import GroupView, Report
+from ..report import Report
+from .groups import GroupView
 from .survey import Survey
 
 SLOW_STEP = "look for overload, a CPU limit, swapping or a paused process; restart a hung node"
@@ -33,12 +34,12 @@ def no_response(is_any_slow: bool) -> Reason:
 def problems(survey: Survey, quorum: bool, sampled_before: bool) -> list[Reason]:
     first, groups, reports = survey.first, survey.groups, survey.reports
     found = [
-        foreign_cluster(first["node"], first["cluster"], report["node"], report["cluster"])
+        foreign_cluster(first.node, first.cluster, report.node, report.cluster)
         for report in survey.foreign
     ]
     outages = {group.number: group.outage(quorum, sampled_before) for group in groups}
     blocked = [g.number for g in groups if outages[g.number] is Cause.UNAVAILABLE and g.is_full()]
-    has_foreign = bool(found) or any(r["raft"].get("foreign") for r in reports.values())
+    has_foreign = bool(found) or any(r.raft.foreign for r in reports.values())
     found += [
         _without_rash_recovery(outage, survey.control, has_foreign)
         for outage in group_reasons(pair for pair in outages.items() if pair[0] not in blocked)
@@ -68,10 +69,10 @@ def _withheld_votes(reports: Mapping[str, Report], leaderless: Sequence[GroupId]
     """The restarted nodes that keep a group from electing a leader (`vote_guard.py`)."""
     reasons = []
     for name, report in reports.items():
-        states = {n: report["raft"]["groups"].get(str(n), {}) for n in leaderless}
-        if groups := [number for number, state in states.items() if state.get("rolled_back")]:
+        states = {n: report.raft.replica(n) for n in leaderless}
+        if groups := [number for number, state in states.items() if state.rolled_back]:
             reasons.append(awaits_lost_writes(name, groups))
-        longer = {n: held for n, state in states.items() if (held := state.get("longer_logs"))}
+        longer = {n: state.longer_logs for n, state in states.items() if state.longer_logs}
         if longer:
             holders = sorted({holder for held in longer.values() for holder in held})
             reasons.append(awaits_longer_log(name, holders, list(longer)))

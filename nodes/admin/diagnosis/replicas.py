@@ -16,7 +16,8 @@ from ...monitoring.reasons import (
     group_reasons,
     no_room_for_bodies,
 )
-from .groups import GroupView, Report, own_reasons
+from ..report import Report
+from .groups import GroupView
 from .survey import Survey
 from .zones import can_spread
 
@@ -37,14 +38,14 @@ def problems(
 
 
 def _node_problems(report: Report, groups: Sequence[GroupView]) -> list[Reason]:
-    name = report["node"]
+    name = report.node
     # `missing_bodies` reports these, together with repairs.
-    own = [reason for reason in own_reasons(report) if reason.code != Cause.BODIES_MISSING]
-    if report["process"]["disk_full"]:
+    own = [reason for reason in report.reasons if reason.code != Cause.BODIES_MISSING]
+    if report.process.disk_full:
         return own  # it follows no leader, for that reason alone
-    if name in groups[CONTROL].members and (silent := report["raft"].get("waiting_for")):
+    if name in groups[CONTROL].members and report.raft.waiting_for:
         # It may not know that it is a member, and then advises `member add`.
-        peers = ", ".join(silent)
+        peers = ", ".join(report.raft.waiting_for)
         message = f"{name} is a member with an empty disk, and gets no response from {peers}"
         step = f"if they were replaced, {UPDATE_PEERS}; otherwise check that it can reach them"
         empty = Reason(Cause.JOINING, message, step)
@@ -68,20 +69,20 @@ def spreading(survey: Survey) -> list[Reason]:
 
 def room_shortage(report: Report) -> Reason | None:
     """Why a node cannot copy some of the bodies that it lacks."""
-    groups = report["raft"]["groups"].items()
-    waiting = {int(n): state for n, state in groups if state.get("lacking_room")}
+    groups = report.raft.groups.items()
+    waiting = {n: state for n, state in groups if state.lacking_room}
     if not waiting:
         return None
-    missing = {group: state["missing_bodies"] for group, state in waiting.items()}
-    lacking = min(state["lacking_room"] for state in waiting.values())
-    return no_room_for_bodies(report["node"], missing, lacking)
+    missing = {group: state.missing_bodies for group, state in waiting.items()}
+    lacking = min(state.lacking_room for state in waiting.values())
+    return no_room_for_bodies(report.node, missing, lacking)
 
 
 def missing_bodies(reports: Mapping[str, Report]) -> list[Reason]:
     reasons = []
     for name, report in reports.items():
-        groups = report["raft"]["groups"].items()
-        missing = {int(n): size for n, state in groups if (size := state.get("missing_bodies"))}
+        groups = report.raft.groups.items()
+        missing = {n: state.missing_bodies for n, state in groups if state.missing_bodies}
         if shortage := room_shortage(report):
             reasons.append(shortage)
             missing = {n: size for n, size in missing.items() if n not in shortage.groups}

@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
-import msgspec
-
 from ....clients.config.parsing import describe_bytes
 from ....protocols.placement.balance import place_evenly
-from ....protocols.placement.messages import RoomReport
 from ....protocols.placement.plugin import REPLICATION
 from ....protocols.placement.ring import Placement
 from ....protocols.placement.room import Lack, Room
 from ....protocols.placement.zones import spread
 from ...monitoring.reasons import Cause, Reason, describe_groups
-from .groups import Report
-from .survey import newest_report
+from ..report import Report
 from .zones import dead_members
 
 
@@ -24,21 +20,19 @@ class Forecast:
     """Predicts the moves after the loss of a node. Nodes before release 0.8 report no room."""
 
     def __init__(self, reports: Mapping[str, Report]) -> None:
-        self._reports = {
-            node: msgspec.convert(report["placement"]["room"]["report"], RoomReport)
-            for node, report in reports.items()
-            if "room" in report.get("placement", {})
-        }
+        rooms = {node: one.placement.room for node, one in reports.items() if one.placement.room}
+        self._reports = {node: room.report for node, room in rooms.items()}
         self.nodes: list[str] = []
         """The members that get partitions."""
         if not self._reports:
             return
-        newest = newest_report(reports[node] for node in self._reports)
-        placement, dead = newest["placement"], dead_members(newest)
-        states = placement["nodes"]
+        newest = max(rooms, key=lambda node: reports[node].control.applied)
+        placement = reports[newest].placement
+        dead = dead_members(reports[newest])
+        states = placement.nodes
         self.nodes = [node for node in states if states[node] == "member" and node not in dead]
-        self._zones: dict[str, str] = placement["zones"]
-        self._holders: Placement = tuple(map(tuple, placement["room"]["holders"]))
+        self._zones = placement.zones
+        self._holders: Placement = rooms[newest].holders
         self._room = Room(self._reports, dict(enumerate(self._holders, start=1)))
 
     def is_repaired(self, lost: str) -> bool:
@@ -101,9 +95,9 @@ def waiting_groups(reasons: Iterable[Reason]) -> set[int]:
 def _waiting(reports: Mapping[str, Report]) -> Iterator[Reason]:
     lacks: dict[str, dict[int, Lack]] = {}
     for report in reports.values():
-        for group, *fields in report.get("placement", {}).get("room", {}).get("waiting", ()):
-            lack = Lack(*fields)
-            lacks.setdefault(lack.node, {})[group] = lack
+        room = report.placement.room
+        for group, node, resource, size in room.waiting if room else ():
+            lacks.setdefault(node, {})[group] = Lack(node, resource, size)
     for node, by_group in lacks.items():
         groups = sorted(by_group)
         least = min(by_group.values(), key=lambda lack: lack.bytes)

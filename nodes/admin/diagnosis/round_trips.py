@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from statistics import median_low
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from ...monitoring.reasons import Cause, Reason
+from ..report import Report, RoundTrip
 
-Reports: TypeAlias = Mapping[str, Mapping[str, Any]]
+Reports: TypeAlias = Mapping[str, Report]
 Links: TypeAlias = dict[tuple[str, ...], float]
 """Milliseconds by sorted pair of nodes."""
 
@@ -26,7 +27,7 @@ DISTANCE_STEP = (
 
 def by_node(reports: Reports) -> dict[str, float]:
     """The usual round trip of each responding node to the others, in milliseconds."""
-    links = _links(reports, "median_ms")
+    links = _links(reports, lambda times: times.median_ms)
     times = _by_node(_without(links, [node for node in _by_node(links) if node not in reports]))
     return {node: median_low(times[node]) for node in times}
 
@@ -39,7 +40,8 @@ def warnings(
 ) -> list[Reason]:
     """The distance of a node that avoids leading is intended. The peers of a `stopped` node still
     report their old round trips to it."""
-    usual, high = _without(_links(reports, "median_ms"), stopped), _links(reports, "high_ms")
+    usual = _without(_links(reports, lambda times: times.median_ms), stopped)
+    high = _links(reports, lambda times: times.high_ms)
     if not usual:
         return []
     jitter = {pair: high[pair] - usual[pair] for pair in usual}
@@ -73,13 +75,13 @@ def warnings(
     return reasons
 
 
-def _links(reports: Reports, figure: str) -> Links:
+def _links(reports: Reports, figure: Callable[[RoundTrip], float]) -> Links:
     """One end's word is enough: a node that loses packets often fails to report in time."""
     links: Links = {}
     for node, report in reports.items():
-        for peer, times in report["raft"].get("round_trips", {}).items():
+        for peer, times in report.raft.round_trips.items():
             pair = tuple(sorted((node, peer)))
-            links[pair] = max(links.get(pair, 0.0), times[figure])
+            links[pair] = max(links.get(pair, 0.0), figure(times))
     return links
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
 
 import msgspec
 
 from ....protocols import features
 from ....protocols.placement.zones import ZONES_MIN
 from ...monitoring.reasons import Cause, Reason
+from ..report import Report
 
 
 class Zone(msgspec.Struct, frozen=True):
@@ -24,14 +24,12 @@ class Zone(msgspec.Struct, frozen=True):
         return f"zone {self.name} ({', '.join(self.nodes)}): its loss is {verdict}"
 
 
-def list_zones(
-    report: Mapping[str, Any], survives: Callable[[Collection[str]], bool]
-) -> list[Zone]:
+def list_zones(report: Report, survives: Callable[[Collection[str]], bool]) -> list[Zone]:
     """`survives` tells whether all groups keep a quorum without some nodes."""
-    zone_of, dead = report["placement"].get("zones", {}), dead_members(report)
+    dead = dead_members(report)
     live: dict[str, list[str]] = {}
     together: dict[str, list[str]] = {}
-    for node, zone in zone_of.items():
+    for node, zone in report.placement.zones.items():
         # Zones that differ only in case are probably one, and then fail together.
         together.setdefault(zone.casefold(), []).append(node)
         if zone and node not in dead:
@@ -39,19 +37,20 @@ def list_zones(
     return [Zone(zone, live[zone], survives(together[zone.casefold()])) for zone in sorted(live)]
 
 
-def dead_members(report: Mapping[str, Any]) -> list[str]:
+def dead_members(report: Report) -> list[str]:
     """The members that the cluster plans without. One that is being removed counts as leaving."""
-    placement = report["placement"]
-    return [node for node in placement.get("dead", ()) if placement["nodes"][node] == "member"]
+    placement = report.placement
+    return [node for node in placement.dead if placement.nodes[node] == "member"]
 
 
-def staying_zones(report: Mapping[str, Any]) -> dict[str, str]:
+def staying_zones(report: Report) -> dict[str, str]:
     """The zone of each live member that stays, or "". Empty in a cluster without zones."""
-    placement, dead = report["placement"], dead_members(report)
+    placement = report.placement
+    dead = dead_members(report)
     return {
         node: zone
-        for node, zone in placement.get("zones", {}).items()
-        if placement["nodes"][node] == "member" and node not in dead
+        for node, zone in placement.zones.items()
+        if placement.nodes[node] == "member" and node not in dead
     }
 
 
@@ -88,10 +87,10 @@ def _misspelled(names: list[str]) -> Reason:
     )
 
 
-def unused_labels(reports: Mapping[str, Mapping[str, Any]]) -> list[Reason]:
-    nodes = [n for n, one in reports.items() if one["placement"].get("has_unrecorded_labels")]
-    rafts = [report["raft"] for report in reports.values() if report["cluster"]]
-    version = max((raft.get("cluster_version", 1) for raft in rafts), default=features.ZONES)
+def unused_labels(reports: Mapping[str, Report]) -> list[Reason]:
+    nodes = [n for n, one in reports.items() if one.placement.has_unrecorded_labels]
+    rafts = [report.raft for report in reports.values() if report.cluster]
+    version = max((raft.cluster_version for raft in rafts), default=features.ZONES)
     if not nodes or version >= features.ZONES:
         return []
     message = (

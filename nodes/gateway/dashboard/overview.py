@@ -14,11 +14,12 @@ import msgspec
 from ....clients.config.key_files import KeyPath
 from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
+from ....protocols.plugin import CONTROL, GroupId
 from ....protocols.users.rules import Rights
 from ...access.redaction import redact_use, without_plugin_errors
-from ...admin.diagnosis import Report, limits, processes
-from ...admin.diagnosis.survey import newest_report
+from ...admin.diagnosis import limits, processes
 from ...admin.diagnosis.zones import Zone
+from ...admin.report import NO_REPLICA, Report, decode, newest_report
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
 from ...admin.upgrades import UnfinishedUpgrade, unfinished_upgrade
 from ...monitoring.history import PERIOD_S, SAMPLES
@@ -169,9 +170,9 @@ class Overview:
         if rights.user.admin:
             return overview
         overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
-        reports = {name: report for name, _, report in status.nodes if report}
+        reports = status.reports
         problems = [p for p in overview.reasons if p.code not in _LIMITS + _PLUGIN_FAULTS]
-        redacted = {name: without_plugin_errors(report) for name, report in reports.items()}
+        redacted = {name: decode(without_plugin_errors(one.json)) for name, one in reports.items()}
         problems += [p for p in processes.plugin_problems(redacted) if p.code in _PLUGIN_FAULTS]
         problems += limits.warnings(reports, partial(redact_use, rights))
         return msgspec.structs.replace(overview, overloads=overloads, reasons=problems)
@@ -224,7 +225,7 @@ class Overview:
             self._idle_timer.cancel()
         self._idle_timer = loop.call_later(IDLE_S, self._thread.submit, self._disconnect)
         status = await loop.run_in_executor(self._thread, self._sample)
-        reports = {name: report for name, _, report in status.nodes if report}
+        reports = status.reports
         commits, problems = commit_indexes(status), status.diagnosis.problems
         groups = status.diagnosis.groups
         degraded = any(problem.code not in _HARMLESS for problem in problems)
@@ -245,14 +246,14 @@ class Overview:
             status.round_trips_ms,
             unfinished_upgrade(status.nodes),
         )
-        queues = sum(report.get("queue", {}).get("count", 0) for report in reports.values())
+        queues = sum(report.queue.count for report in reports.values())
         # The end of an outage shows at once.
         return (overview, status), queues if status.available else 0
 
     def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
         """Align the nodes' samples by age. Those of a node that failed stay until they are old."""
         now = monotonic()
-        self._histories |= {n: (now, r["process"].get("history", [])) for n, r in reports.items()}
+        self._histories |= {n: (now, r.process.history) for n, r in reports.items()}
         slots: dict[int, list[list[float]]] = {}
         for name, (at, samples) in list(self._histories.items()):
             missed = round((now - at) / PERIOD_S)
@@ -276,9 +277,9 @@ def _silent(status: Status) -> set[str]:
 
 def _overloads(reports: dict[str, Report]) -> list[NodeOverload]:
     return [
-        NodeOverload(name, overload["clients"])
+        NodeOverload(name, report.process.overload.clients)
         for name, report in reports.items()
-        if (overload := report["process"].get("overload")) and overload["overloaded"]
+        if report.process.overload.overloaded
     ]
 
 
@@ -286,76 +287,82 @@ def _totals(reports: list[Report], partitions: int, quorum: bool) -> dict[str, i
     """Every node has all locks, but reports only the queues of the partitions that it leads."""
     if not reports:
         return {}
-    locks = newest_report(reports)["lock"]
+    locks = newest_report(reports).lock
     # Without a quorum, the silent nodes may have gone on.
-    totals = {f"lock_{key}": locks[key] for key in ("held", "waits")} if quorum else {}
-    groups = (group for report in reports for group in report["raft"]["groups"].items())
-    led = [number for number, state in groups if number != "0" and state["role"] == "leader"]
+    totals = {"lock_held": locks.held, "lock_waits": locks.waits} if quorum else {}
+    groups = (group for report in reports for group in report.raft.groups.items())
+    led = [number for number, state in groups if number != CONTROL and state.leads]
     if len(led) == len(set(led)) == partitions:
-        is_outdated = any(report.get("queue", {}).get("outdated") for report in reports)
-        for key in ("count",) if is_outdated else ("count", "ready", "dead"):
-            totals[f"queue_{key}"] = sum(report.get("queue", {}).get(key, 0) for report in reports)
+        totals["queue_count"] = sum(report.queue.count for report in reports)
+        if not any(report.queue.outdated for report in reports):
+            totals["queue_ready"] = sum(report.queue.ready for report in reports)
+            totals["queue_dead"] = sum(report.queue.dead for report in reports)
     return totals
 
 
 def _node(
-    name: str, endpoint: str, report: Report | None, commits: dict[str, int], status: Status
+    name: str, endpoint: str, report: Report | None, commits: dict[GroupId, int], status: Status
 ) -> NodeRow:
     if report is None:
         return NodeRow(name, endpoint, slow=endpoint in status.slow, dead=name in status.dead)
-    process, cache = report["process"], None
-    if memory := report.get("mesi", {}).get("memory"):  # the first release does not report it
-        cacher = report["mesi"]["cacher"]
-        cache = NodeCache(
-            hits=cacher["hits"],
-            misses=sum(cacher["misses"].values()),
-            memory_bytes=memory["durable_bytes"] + memory["volatile_bytes"],
-            limit_bytes=memory["limit_bytes"],
-            evictions=memory["evictions"],
-            store=msgspec.convert(process.get("store"), StoreHealth | None),
-            reads_with_value=cacher.get("reads_with_value"),
-            volatile_bytes=memory["volatile_bytes"],
-            volatile_limit_bytes=volatile_room(
-                memory["limit_bytes"], memory["durable_bytes"], memory.get("default_limit_bytes", 0)
-            ),
-        )
+    process = report.process
     return NodeRow(
         name,
         endpoint,
-        report["raft"]["groups"]["0"]["role"],
+        report.control.role,
         lag(report, commits),
-        process["memory_bytes"],
-        process["log_write_ms_p99"],
-        process["up_s"],
-        process.get("version"),
-        cache,
+        process.memory_bytes,
+        process.log_write_ms_p99,
+        process.up_s,
+        process.version,
+        _cache(report),
         _queues(report),
     )
 
 
+def _cache(report: Report) -> NodeCache | None:
+    memory = report.mesi.memory
+    if memory is None:
+        return None
+    cacher = report.mesi.cacher
+    store = report.process.store
+    return NodeCache(
+        hits=cacher.hits,
+        misses=sum(cacher.misses.values()),
+        memory_bytes=memory.durable_bytes + memory.volatile_bytes,
+        limit_bytes=memory.limit_bytes,
+        evictions=memory.evictions,
+        store=StoreHealth(store.up, store.full, store.failure, store.warning) if store else None,
+        reads_with_value=cacher.reads_with_value,
+        volatile_bytes=memory.volatile_bytes,
+        volatile_limit_bytes=volatile_room(
+            memory.limit_bytes, memory.durable_bytes, memory.default_limit_bytes
+        ),
+    )
+
+
 def _queues(report: Report) -> NodeQueues | None:
-    queue = report.get("queue", {})
-    if "disk_bytes" not in queue:  # an older release
+    queue = report.queue
+    if queue.memory_bytes is None or queue.disk_bytes is None:
         return None
     return NodeQueues(
-        memory_bytes=queue["memory_bytes"],
-        memory_limit_bytes=queue["memory_bytes_max"],
-        disk_bytes=queue["disk_bytes"],
-        disk_limit_bytes=queue["disk_bytes_max"],
-        missing_bytes=sum(group["missing_bodies"] for group in report["raft"]["groups"].values()),
+        memory_bytes=queue.memory_bytes,
+        memory_limit_bytes=queue.memory_bytes_max,
+        disk_bytes=queue.disk_bytes,
+        disk_limit_bytes=queue.disk_bytes_max,
+        missing_bytes=report.raft.missing_bodies,
     )
 
 
 def _partition(number: int, reports: dict[str, Report], copies: Sequence[str]) -> PartitionRow:
-    states = [state for r in reports.values() if (state := r["raft"]["groups"].get(str(number)))]
-    best: Report = max(states, key=lambda state: (state["term"], state["commit"]), default={})
-    members = best.get("members", ())
-    voters = sorted(member["node"] for member in members if member["voter"])
+    states = [one.raft.groups[number] for one in reports.values() if number in one.raft.groups]
+    best = max(states, key=lambda state: (state.term, state.commit), default=NO_REPLICA)
+    voters = sorted(best.voters)
     return PartitionRow(
         number,
-        best.get("leader") or None,
+        best.leader or None,
         voters,
-        sorted(member["node"] for member in members if not member["voter"]),
-        any(number in report["placement"]["moving"] for report in reports.values()),
+        sorted(member.node for member in best.members if not member.voter),
+        any(number in report.placement.moving for report in reports.values()),
         [name for name in voters if name in copies],
     )

@@ -7,8 +7,8 @@ from typing import Literal
 
 import msgspec
 
-from ....protocols.topic.messages import PLUGIN
 from ....protocols.users.rules import Rights
+from ...admin.report import TopicCounts, Topics
 from ...admin.status import Status
 from .listing import Listing, select
 from .queries import view
@@ -43,16 +43,16 @@ class TopicViews:
     @view("GET /api/topics")
     async def page(self, query: TopicListing, rights: Rights) -> TopicPage:
         """Search, sort and page the topics that have subscribers."""
-        topics: dict[str, dict[str, int]] = {}
+        topics: dict[str, TopicCounts] = {}
         incomplete = []
         status = await self._status()
         for node, _, report in status.nodes:
-            section = (report or {}).get(PLUGIN, {"topics": {}, "subscriptions": 0})
-            topics |= section["topics"]
-            listed = sum(topic["subscribers"] for topic in section["topics"].values())
-            if (report is None and node not in status.dead) or listed < section["subscriptions"]:
+            section = report.topic if report else Topics()
+            topics |= section.topics
+            listed = sum(topic.subscribers for topic in section.topics.values())
+            if (report is None and node not in status.dead) or listed < section.subscriptions:
                 incomplete.append(node)
-        value = None if query.sort == "name" else lambda name: topics[name][query.sort]
+        value = None if query.sort == "name" else lambda name: getattr(topics[name], query.sort)
         page, total = await select(list(topics), value, query, rights, "topic")
-        rows = [msgspec.convert({"name": name, **topics[name]}, TopicRow) for name in page]
+        rows = [TopicRow(name, **msgspec.structs.asdict(topics[name])) for name in page]
         return TopicPage(rows, total, incomplete)

@@ -7,8 +7,6 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from coterie.nodes.admin.diagnosis import diagnose
-from coterie.nodes.admin.status import Status
 from coterie.nodes.engine.assembly import assemble
 from coterie.nodes.gateway.dashboard.overview import ClusterOverview, Overview
 from coterie.nodes.gateway.errors import HttpError
@@ -22,6 +20,8 @@ from coterie.protocols.traits import declare
 from coterie.protocols.users.messages import User
 from coterie.protocols.users.rules import NODE, Rights
 
+from support.reports import diagnosis_of, status_of
+
 USER = Rights(User("ann"))
 
 
@@ -33,7 +33,7 @@ def status_with(**raft):
     report["raft"] |= raft
     report["process"] = {"health": [], "disk_full": False}
     nodes = [("n", "", report), ("silent", "", None)]
-    return Status(nodes, "n", True, diagnose(nodes, True))
+    return status_of(nodes, "n", True, diagnosis_of(nodes, True))
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ def test_status_metrics_and_the_dashboard_count_every_name():
         assert get("/health")["status"] == "healthy"
         client.queue("tenant-0").put(b"job")  # Figures from /health would lack it.
         ((_, _, report),) = collect(cluster.endpoints).nodes
-        assert report["queue"]["ready"] == NAMES + 1
+        assert report.queue.ready == NAMES + 1
         client.queue("tenant-0").put(b"job")
         assert get("/metrics")["protocols"]["queue"]["ready"] == NAMES + 2
         assert get("/api/queues")["total"] == get("/api/caches")["total"] == NAMES

@@ -51,7 +51,7 @@ def write_jobs(cluster, client):
 
 def stored_bytes(cluster):
     report = collect(cluster.endpoints).nodes[0][2]
-    return report["mesi"]["memory"]["durable_bytes"] + report["queue"]["memory_bytes"]
+    return report.mesi.memory.durable_bytes + report.queue.memory_bytes
 
 
 def fill(cluster, writers, cap):

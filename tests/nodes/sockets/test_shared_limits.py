@@ -108,7 +108,7 @@ def test_fences_and_settings_are_deleted():
 def test_runaway_writers_get_full_under_a_cap_of_1_gib():
     def cache_limit():
         report = collect(cluster.endpoints).nodes[0][2]
-        return report["mesi"]["memory"]["default_limit_bytes"]
+        return report.mesi.memory.default_limit_bytes
 
     with new_cluster(1) as cluster, cluster.client(timeout=60) as client:
         resource.prlimit(cluster.pid(0), resource.RLIMIT_AS, (1 << 30, 1 << 30))

@@ -75,7 +75,7 @@ def take_the_rest(cluster, node):
 
 def full_nodes(cluster):
     nodes = collect(cluster.endpoints, cluster.keys).nodes
-    return {name for name, _, report in nodes if report and report["process"]["disk_full"]}
+    return {name for name, _, report in nodes if report and report.process.disk_full}
 
 
 @contextlib.contextmanager
