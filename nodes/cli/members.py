@@ -23,13 +23,14 @@ from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, 
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import WAIT_S, Administration
+from ..admin.attendance import Attendance
 from ..admin.diagnosis import Diagnosis, room
 from ..admin.diagnosis.members import removal_obstacle
 from ..admin.diagnosis.zones import layout_problems, staying_zones
 from ..admin.probe import rounds
 from ..admin.refill import Refill
 from ..admin.report import LoadedKeys, Report, decode_all, newest_report
-from ..admin.status import Observer, aligned, tolerance
+from ..admin.status import Observer, Status, aligned, tolerance
 from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
 from ..config.sources import ConfigurationError, Sources
@@ -281,8 +282,14 @@ def _removal_notes(members: Sequence[MemberRow], reports: Mapping[str, Report]) 
 
 
 @member.command("wait")
+@click.argument("names", nargs=-1, metavar="[NODE]...")
 @endpoints_option
 @timeout_option
+@click.option(
+    "--allow-dead",
+    is_flag=True,
+    help="Stop waiting for a member, other than a NODE, once the cluster has repaired its loss.",
+)
 @click.option(
     "--ignore-plugin-faults",
     is_flag=True,
@@ -290,33 +297,48 @@ def _removal_notes(members: Sequence[MemberRow], reports: Mapping[str, Report]) 
 )
 @json_option
 def wait_for_replication(
-    endpoints: str, timeout: float | None, as_json: bool, ignore_plugin_faults: bool = False
+    endpoints: str,
+    timeout: float | None,
+    as_json: bool,
+    ignore_plugin_faults: bool = False,
+    names: Sequence[str] = (),
+    allow_dead: bool = False,
 ) -> None:
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
-    Run it before you stop the next node. It also waits through a loss of quorum. It does not wait
-    for a dead member that has been replaced, or for a move that only evens out the nodes and has no
-    room. At the timeout it exits 69 if `coterie status` would fail, and otherwise 75.
+    Run it before you stop the next node, with the name of the one that you have started. It waits
+    for each NODE, dead or not. Any other member is excused, once its copies have moved, if it was
+    dead when the wait began or if a new node replaces it.
+
+    It also waits through a loss of quorum. It does not wait for a move that only evens out the
+    nodes and has no room. At the timeout it exits 69 if `coterie status` would fail, and otherwise
+    75.
     """
     deadline = _deadline(timeout)
-    addresses, refill = listed(endpoints), Refill()
+    addresses = listed(endpoints)
+    refill = Refill()
+    attendance = Attendance(names, allow_dead)
     with (
         administration(endpoints) as cluster,
         Observer(addresses) as observer,
         count_bar("replicating") as show,
     ):
         # The first sample notes the commit indexes that all replicas must reach.
-        refill.update(report for _, _, report in observer.sample(read=False).nodes if report)
+        status = observer.sample(read=False)
+        refill.update(status.reports.values())
+        _attend(cluster, status, attendance)
         while True:
             time.sleep(POLL_S)
             status = observer.sample()
             found = status.diagnosis
+            if found.errors:  # Group 0 can declare a member dead while a partition is unavailable.
+                _attend(cluster, status, attendance)
             if ignore_plugin_faults:
                 rest = [one for one in found.problems if one.code != Cause.PLUGIN_FAULT]
                 found = found._replace(problems=rest)
-            if refill.update(report for _, _, report in status.nodes if report):
+            if refill.update(status.reports.values()):
                 deadline = _deadline(timeout)
-            moves, obstacle = _obstacle(cluster, found, refill)
+            moves, obstacle = _obstacle(cluster, found, refill, attendance)
             show(found.replicas_ready, found.replicas + moves, obstacle)
             if not obstacle:
                 break
@@ -335,16 +357,32 @@ def _deadline(timeout: float | None) -> float:
     return time.monotonic() + (math.inf if timeout is None else timeout)
 
 
-def _obstacle(cluster: Administration, found: Diagnosis, refill: Refill) -> tuple[int, str]:
+def _attend(cluster: Administration, status: Status, attendance: Attendance) -> None:
+    """Note the leader's list of members. A node that has just started reports an old one."""
+    if status.quorum:
+        with contextlib.suppress(Unavailable, Busy, PermissionDenied):
+            attendance.update(cluster.members())
+
+
+def _obstacle(
+    cluster: Administration, found: Diagnosis, refill: Refill, attendance: Attendance
+) -> tuple[int, str]:
     """The partitions that have to move, and why replication is incomplete ("" if it is not)."""
     if found.errors:
         return 0, found.errors[0].message
     try:
-        changing = [row for row in cluster.members() if row.state != "member"]
+        rows = cluster.members()
         moves = max(0, cluster.ring().remaining - len(room.waiting_groups(found.problems)))
     except (Unavailable, Busy) as error:
         return 0, str(error)
+    attendance.update(rows)
+    dead = [row.node for row in rows if _state(row) == "dead" or row.node in found.dead]
+    changing = [row for row in rows if _state(row) in ("joining", "leaving")]
     obstacles = [refill.note] if refill.nodes else []
+    obstacles += [
+        f"{name} has not come back, and counts as dead; read its log, and stop no other node"
+        for name in attendance.missing(dead)
+    ]
     obstacles += [problem.message for problem in found.pending]
     obstacles += [f"{row.node} is {row.state}" for row in changing]
     return moves, next(iter(obstacles), f"{moves} partitions have to move" if moves else "")
@@ -402,7 +440,7 @@ def _has_joined(progress: Progress, name: str) -> bool:
     complete = progress.ring.remaining == 0 and not progress.refill.lacks(name)
     report = progress.reports.get(name)
     is_joining = report is not None and any(one.code == Cause.JOINING for one in report.reasons)
-    return row is None or (row.state == "member" and complete and not is_joining)
+    return row is None or (_state(row) == "member" and complete and not is_joining)
 
 
 def _await(
@@ -442,6 +480,8 @@ def _pending(progress: Progress, name: str) -> str:
     leaving = row is not None and row.state == "leaving"
     if row is not None and not row.incarnation and not leaving:
         return "it has not connected yet; is it running?"
+    if row is not None and _state(row) == "dead":
+        return "it has stopped responding, and counts as dead; read its log"
     notes = _removal_notes(progress.members, progress.reports) if leaving else ""
     moving = f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
     waits = [str(one) for one in room.problems(progress.reports) if one.code == Cause.MOVE_WAITS]
@@ -450,8 +490,12 @@ def _pending(progress: Progress, name: str) -> str:
 
 def _cells(row: MemberRow) -> tuple[str, ...]:
     vote = "yes" if row.voter else "no"
-    state = "dead" if row.is_dead and row.state == "member" else row.state
-    return row.node, row.client_endpoint, state, vote, str(len(row.groups)), str(len(row.holds))
+    counts = str(len(row.groups)), str(len(row.holds))
+    return row.node, row.client_endpoint, _state(row), vote, *counts
+
+
+def _state(row: MemberRow) -> str:
+    return "dead" if row.is_dead and row.state != "leaving" else row.state
 
 
 def _as_json(row: MemberRow) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
+from coterie.nodes.admin.attendance import Attendance
 from coterie.nodes.admin.diagnosis import Diagnosis, room
 from coterie.nodes.admin.report import decode_all
 from coterie.nodes.cli import members
@@ -93,5 +94,5 @@ def test_member_wait_passes_over_a_move_that_has_no_room(remaining, is_complete)
     cluster.members.return_value, cluster.ring.return_value = [], Ring(1, 3, (), remaining)
     problems = problems_of(site("abcd", 0.8, waiting=[[3, "b", "memory", MIB]]))
     found = Diagnosis(*[0] * len(Diagnosis._fields))._replace(problems=problems)
-    _, obstacle = members._obstacle(cluster, found, MagicMock(nodes=()))
+    _, obstacle = members._obstacle(cluster, found, MagicMock(nodes=()), Attendance((), False))
     assert (not obstacle) == is_complete

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from itertools import chain, repeat
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -234,7 +235,7 @@ def run(monkeypatch):
 
     def invoke(nodes, *arguments):
         observer = MagicMock(**{"sample.return_value": observed(nodes)})
-        administration = MagicMock(**{"ring.return_value": RING})
+        administration = MagicMock(**{"ring.return_value": RING, "described.return_value": {}})
         administration.members.return_value = [
             MemberRow(name, 1, True, "member", name, "", "", (), (), is_dead=name == "c")
             for name, _, _ in nodes
@@ -267,3 +268,74 @@ def test_ten_dead_members_take_one_sample_and_one_warning(monkeypatch):
     monkeypatch.setattr(statuses, "Observer", lambda *arguments: nullcontext(observer))
     assert codes(statuses.collect(["a"]).diagnosis.problems) == ["dead_member"]
     observer.sample.assert_called_once()
+
+
+def row_of(entry):
+    """A name is a member. In upper case it is dead, and with "+" it is still joining."""
+    name = entry[0].lower()
+    state = "joining" if "+" in entry else "member"
+    return MemberRow(name, 1, True, state, name, "", "", (), (), is_dead=entry[0].isupper())
+
+
+@pytest.fixture
+def wait(monkeypatch):
+    """Runs `member wait`. The repair is complete, and the list of members changes as given."""
+
+    def invoke(lists, *arguments, statuses=None):
+        rows = [[row_of(entry) for entry in one.split()] for one in lists]
+        observer = MagicMock()
+        observer.sample.side_effect = statuses or repeat(observed(replaced()))
+        administration = MagicMock(**{"ring.return_value": RING})
+        administration.members.side_effect = chain(rows, repeat(rows[-1]))
+        monkeypatch.setattr(members, "Observer", lambda endpoints: nullcontext(observer))
+        monkeypatch.setattr(members, "Administration", lambda *_, keys: nullcontext(administration))
+        return CliRunner().invoke(cli, ["member", "wait", "--timeout=0", *arguments])
+
+    return invoke
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "plain", "allowing"),
+    [
+        ("a b C d", "a b C d", 0, 0),
+        ("a b c d", "a b C d", 75, 0),
+        ("a b c", "a b C d", 0, 0),
+        ("a b c d+", "a b C d", 0, 0),
+        ("a b c D", "a b C d", 75, 0),  # A member that returns is no new node.
+        ("a b c e", "a b C d E", 75, 0),  # One new node replaces only one member.
+        ("a b c d", "a b C d E", 75, 0),
+        ("a b c+ d", "a b C+ d", 0, 0),
+    ],
+)
+def test_which_dead_members_a_wait_excuses(wait, before, after, plain, allowing):
+    assert wait([before, after]).exit_code == plain
+    assert wait([before, after], "--allow-dead").exit_code == allowing
+    assert wait([before, after], "a", "b", "--allow-dead").exit_code == allowing
+    named = wait([before, after], "a", "c", "--allow-dead")
+    assert named.exit_code == 75 and "c has not come back" in named.output
+
+
+def test_a_wait_notes_the_members_while_a_partition_is_unavailable(wait):
+    outage = replaced()
+    for raft in rafts(outage):
+        raft["groups"]["1"] |= {"leader": None, "role": "candidate"}
+    first = [observed(outage, quorum=False), observed(outage)]
+    statuses = chain(first, repeat(observed(replaced())))
+    result = wait(["a b c d", "a b C d"], "--timeout=1", statuses=statuses)
+    assert result.exit_code == 75 and "c has not come back" in result.output
+
+
+def test_a_named_member_that_has_only_just_returned_is_not_ready(wait):
+    assert wait(["a b C d", "a b c d"], "c").exit_code == 75
+
+
+def test_a_wait_for_a_mistyped_name_fails_at_once(wait):
+    result = wait(["a b C d"], "x", "--timeout=600")
+    assert result.exit_code == 64 and "no node 'x'; there are a, b, c, d" in result.output
+
+
+def test_an_added_node_that_has_died_has_not_joined(run):
+    arguments = ("127.0.0.1:7004", "--wait", "--timeout=0")
+    assert run(replaced(), "add", "d", *arguments).exit_code == 0
+    result = run(replaced(), "add", "c", *arguments)
+    assert result.exit_code == 75 and "counts as dead" in result.output
