@@ -149,8 +149,21 @@ def _terminated(number: int, frame: object) -> None:
     sys.exit(128 + number)
 
 
+def _survive_hangups(command: str) -> None:
+    """Protect a command that runs nodes from SIGHUP, before its slow imports."""
+    if command in ("node", "up", "demo", "bench", "chaos"):
+        from .nodes import hangups
+
+        if command == "node":
+            hangups.hold_back()
+        else:
+            hangups.ignore_while_terminal_lasts()
+
+
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line; exits 64 on wrong usage, 130 on Ctrl-C."""
+    if arguments is None and len(sys.argv) > 1:  # Otherwise the process is another program's.
+        _survive_hangups(sys.argv[1])
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # closed by the caller

@@ -20,6 +20,7 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 TIMEOUT_S, STALL_S, POLL_S = 3, 30, 1
+DEFAULT_PORT = 8001
 
 
 def get_health(connection: HTTPConnection) -> dict:
@@ -40,8 +41,14 @@ def health_at(host: str, port: int) -> dict:
         return get_health(HTTPSConnection(host, port, timeout=TIMEOUT_S, context=unverified))
 
 
+def http_port() -> int:
+    """The node's port. A link called coterie-http replaces the image's variable with a URL."""
+    text = os.environ["COTERIE_HTTP_PORT"]
+    return DEFAULT_PORT if "://" in text else int(text)
+
+
 def problems() -> list[str]:
-    port = int(os.environ["COTERIE_HTTP_PORT"])
+    port = http_port()
     try:
         try:
             health = health_at("127.0.0.1", port)

@@ -49,7 +49,6 @@ spec:
       labels: {app.kubernetes.io/name: coterie}
     spec:
       automountServiceAccountToken: false
-      # A service named coterie-http would otherwise set COTERIE_HTTP_PORT.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true

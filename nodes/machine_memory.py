@@ -28,10 +28,12 @@ def available_bytes(sharers: int = 1, root: Path = Path("/"), *, freed: int = 0)
 
 
 def _machine_sizes(root: Path) -> Iterator[int]:
+    """The sizes that the system reports. Some versions of lxcfs report 0."""
     yield os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
     # LXC shows its limit only here. The file is unreadable once its lxcfs has ended.
     with contextlib.suppress(OSError):
-        if found := re.search(r"^MemTotal: +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE):
+        found = re.search(r"^MemTotal: +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE)
+        if found and int(found[1]):
             yield int(found[1]) << 10
 
 

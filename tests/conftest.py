@@ -274,6 +274,11 @@ def free_ports():
     return ports.find_free
 
 
+@pytest.fixture(scope="session")
+def free_base():
+    return ports.free_base
+
+
 @pytest.fixture(name="until")
 def until_fixture():
     return processes.until

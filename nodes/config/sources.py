@@ -26,6 +26,14 @@ VALUE_CHARS_MAX, LIST_CHARS_MAX = 4_096, 32_768
 
 QUOTED_CHARS_MAX = 300
 
+_SET_BY_PLATFORMS = {
+    # For a Kubernetes Service or a Docker link that is called coterie-http.
+    "COTERIE_HTTP_PORT": re.compile(r"(tcp|udp|sctp)://\S+:\d+"),
+    # For a Docker link that is called coterie: the container's name, and the link's.
+    "COTERIE_NAME": re.compile(r"/[^/]+/coterie", re.IGNORECASE),
+}
+"""Variables that describe another container if they have this form. No valid value has it."""
+
 
 class ConfigurationError(ValueError):
     """An invalid setting. `setting` is the flag, variable or key; the command line exits 64."""
@@ -87,7 +95,9 @@ class Sources:
         if unknown := flags.keys() - self._settings.keys():
             raise TypeError(f"there is no setting {min(unknown)!r}")
         self.flags = dict(flags)
-        self._environ = environ
+        self._environ = {
+            name: value for name, value in environ.items() if not _is_set_by_platform(name, value)
+        }
         self._values: dict[str, str] = {}
         self.used: dict[str, tuple[str, str]] = {}
         """The text and the source of each setting read so far."""
@@ -148,6 +158,10 @@ class Sources:
 
     def wrong(self, key: str, text: str) -> ConfigurationError:
         return ConfigurationError(*self._source(key), text)
+
+
+def _is_set_by_platform(variable: str, value: str) -> bool:
+    return variable in _SET_BY_PLATFORMS and bool(_SET_BY_PLATFORMS[variable].fullmatch(value))
 
 
 def _config_path(text: str) -> Path | None:

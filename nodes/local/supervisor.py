@@ -85,8 +85,6 @@ class Supervisor:
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         for number in (signal.SIGINT, signal.SIGTERM):  # even if a shell's `&` ignored SIGINT
             signal.signal(number, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup
-            signal.signal(signal.SIGHUP, self._on_signal)
         for index in range(len(plans)):
             self.launch.start(index)
         self._save_state()

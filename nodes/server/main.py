@@ -12,6 +12,7 @@ import uvloop
 from ...bus.connections.loop_socket import BindFailed
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ...protocols.replica.migrations import UnsupportedVersion
+from .. import hangups
 from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
 from ..monitoring import logs
@@ -36,11 +37,18 @@ def _end_start(number: int, frame: object) -> None:
     os._exit(128 + number)
 
 
+def _log_hangup() -> None:
+    reason = "a node reads renewed certificates by itself, and its settings only at a start"
+    logs.log(logs.warning, "ignored SIGHUP", reason=reason)
+
+
 def run(configuration: NodeConfiguration) -> int:
     """Run a node until it stops, and return the exit code."""
+    hangups.hold_back()
     use_one_heap()  # before the log's thread starts
     use_small_stacks()
     logs.configure(configuration.name, configuration.log_level, configuration.log_format)
+    hangups.report(_log_hangup)
 
     for number in (signal.SIGTERM, signal.SIGINT):
         if signal.getsignal(number) is not signal.SIG_IGN:

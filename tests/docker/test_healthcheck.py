@@ -54,6 +54,11 @@ def test_it_gives_no_result_while_a_start_makes_progress(tmp_path, monkeypatch):
     assert "does not answer" in SCRIPT["check"]()[0] and not ages_s
 
 
+def test_a_links_variable_is_no_port(monkeypatch):
+    monkeypatch.setenv("COTERIE_HTTP_PORT", "tcp://127.0.0.9:80")
+    assert f"COTERIE_HTTP_PORT={SCRIPT['http_port']()}" in (ROOT / "docker/Dockerfile").read_text()
+
+
 def test_docker_and_kubernetes_allow_an_hour_for_a_start():
     assert re.search(r"(?m)^HEALTHCHECK .*--timeout=1h", (ROOT / "docker/Dockerfile").read_text())
     probe = (ROOT / "docker/kubernetes.yaml").read_text().split("startupProbe:")[1]

@@ -73,6 +73,12 @@ def test_the_limit_of_an_lxc_container_counts(tmp_path):
     assert available_bytes(1, tmp_path) == 256 * MIB
 
 
+def test_a_total_of_zero_is_no_limit(tmp_path):
+    unlimited = available_bytes(1, tmp_path)
+    write(tmp_path, {"proc/meminfo": "MemTotal:              0 kB\nMemFree:               0 kB"})
+    assert available_bytes(1, tmp_path) == unlimited > 0
+
+
 def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
     assert available_bytes(1, tmp_path) > 64 * MIB
     monkeypatch.setattr(resource, "getrlimit", lambda _: (600, 600))

@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -139,7 +140,7 @@ def test_a_pause_is_no_stall(node):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_a_start_that_loads_a_plugin(node, number):
+def test_a_signal_ends_a_start_that_loads_a_plugin(node, number, root):
     node.start()
     node.call()
     node.process.terminate()
@@ -148,6 +149,8 @@ def test_a_signal_ends_a_start_that_loads_a_plugin(node, number):
     node.await_log(NAMED)
     node.process.send_signal(number)
     assert node.process.wait(30) == 128 + number
+    unit = (root / "docker" / "coterie.service").read_text()
+    assert re.search(rf"(?m)^SuccessExitStatus=.*\b{128 + number}\b", unit)
     assert "plugin stopped" not in node.log()
     node.start()
     assert type(node.call()).__name__ == "Done"
