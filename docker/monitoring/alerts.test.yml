@@ -63,6 +63,51 @@ tests:
           - {labels: '{alertname="CoterieNodeMissing",job="coterie-more"}', value: 1}
           - {labels: '{alertname="CoterieRepairUnfinished",job="coterie-more"}', value: 1}
 
+  - name: dead members that no new node has replaced
+    interval: 1m
+    input_series:
+      - {series: 'up{job="coterie",instance="a"}', values: '1x40'}
+      - {series: 'coterie_unreplaced_members{job="forgotten",node="a"}', values: '2x40'}
+      - {series: 'coterie_unreplaced_members{job="forgotten",node="b"}', values: '2x40'}
+      - {series: 'coterie_unreplaced_members{job="replaced"}', values: '1x30 0x9'}
+      - {series: 'coterie_unreplaced_members{job="booting"}', values: '0x34 1x5'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="CoterieMemberDead",job="forgotten"}', value: 1}
+
+  - name: a dead member that is still scraped hides no other
+    interval: 1m
+    input_series:
+      # In each job, b is dead and does not know it. c is down, has no target, or does not exist.
+      - {series: 'up{job="coterie-down",instance="a:1"}', values: '1x20'}
+      - {series: 'up{job="coterie-down",instance="b:1"}', values: '1x20'}
+      - {series: 'up{job="coterie-down",instance="c:1"}', values: '0x20'}
+      - {series: 'coterie_members{job="coterie-down",instance="a:1",node="a"}', values: '3x20'}
+      - {series: 'coterie_members{job="coterie-down",instance="b:1",node="b"}', values: '3x20'}
+      - {series: 'coterie_dead_members{job="coterie-down",instance="a:1",node="a"}', values: '1x20'}
+      - {series: 'coterie_member_dead{job="coterie-down",instance="a:1",node="a",member="b"}', values: '1x20'}
+      - {series: 'up{job="coterie-missing",instance="a:1"}', values: '1x20'}
+      - {series: 'up{job="coterie-missing",instance="b:1"}', values: '1x20'}
+      - {series: 'coterie_members{job="coterie-missing",instance="a:1",node="a"}', values: '3x20'}
+      - {series: 'coterie_members{job="coterie-missing",instance="b:1",node="b"}', values: '3x20'}
+      - {series: 'coterie_dead_members{job="coterie-missing",instance="a:1",node="a"}', values: '1x20'}
+      - {series: 'coterie_member_dead{job="coterie-missing",instance="a:1",node="a",member="b"}', values: '1x20'}
+      - {series: 'up{job="coterie-whole",instance="a:1"}', values: '1x20'}
+      - {series: 'up{job="coterie-whole",instance="b:1"}', values: '1x20'}
+      - {series: 'coterie_members{job="coterie-whole",instance="a:1",node="a"}', values: '2x20'}
+      - {series: 'coterie_members{job="coterie-whole",instance="b:1",node="b"}', values: '2x20'}
+      - {series: 'coterie_dead_members{job="coterie-whole",instance="a:1",node="a"}', values: '1x20'}
+      - {series: 'coterie_member_dead{job="coterie-whole",instance="a:1",node="a",member="a"}', values: '0x20'}
+      - {series: 'coterie_member_dead{job="coterie-whole",instance="a:1",node="a",member="b"}', values: '1x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieNodeDown",job="coterie-down",instance="c:1"}', value: 1}
+          - {labels: '{alertname="CoterieNodeMissing",job="coterie-missing"}', value: 1}
+
   - name: upgrades
     interval: 5m
     input_series:

@@ -3,10 +3,12 @@ groups:
   - name: coterie
     rules:
       # A target that is down has no node name. It is a dead member's if all live members are up.
+      # A dead member that is only cut off from the others is up too, and must not count as live.
       - alert: CoterieNodeDown
         expr: >-
           up{job=~"coterie.*"} == 0 unless on (job)
-          (count by (job) (coterie_members > 0) >= max by (job) (coterie_members - (coterie_dead_members > 0)))
+          (count by (job) (coterie_members > 0 unless on (job, node) label_replace(coterie_member_dead == 1, "node", "$1", "member", "(.*)"))
+          >= max by (job) (coterie_members - (coterie_dead_members > 0)))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -14,11 +16,21 @@ groups:
 
       # Discovery finds no target for a pod that is Pending, so it has no `up` series.
       - alert: CoterieNodeMissing
-        expr: min by (job) ((coterie_members - coterie_dead_members or coterie_members) > 0) > count by (job) (up)
+        expr: >-
+          min by (job) ((coterie_members - coterie_dead_members or coterie_members) > 0)
+          > count by (job) (up unless on (job, instance)
+          (coterie_members and on (job, node) label_replace(coterie_member_dead == 1, "node", "$1", "member", "(.*)")))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The cluster has more live members than Prometheus has targets. Run coterie status."
+
+      - alert: CoterieMemberDead
+        expr: max by (job) (coterie_unreplaced_members) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A dead member has not been replaced. Start it, add a node, or remove it. Run coterie status."
 
       - alert: CoterieRepairUnfinished
         expr: max by (job) (coterie_dead_replicas) > 0

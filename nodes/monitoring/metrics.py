@@ -178,6 +178,7 @@ class _Status(Collector):
         for metric in chain(
             _of_groups(status["raft"]["groups"], _dead(status)),
             _of_dead_members(status["raft"]["groups"], _dead(status)),
+            _of_members(status.get("placement", {})),
             _of_versions(status["raft"]),
             _of_bodies(status["raft"]),
             _of_idempotency(status["raft"]),
@@ -226,6 +227,13 @@ def _of_dead_members(groups: Mapping[Any, Any], dead: Collection[str]) -> Iterat
     )
     text = "Copies and votes of dead members that have yet to move, in this node's groups."
     yield _gauge("dead_replicas", text, replicas)
+
+
+def _of_members(placement: Mapping[str, Any]) -> Iterator[Metric]:
+    dead = {node: node in placement["dead"] for node in placement.get("nodes", ())}
+    yield _gauge("member_dead", "1 if the member counts as dead.", dead, "member")
+    text = "Dead members whose place no new node has taken. Below cluster version 9, all of them."
+    yield _gauge("unreplaced_members", text, len(placement.get("unreplaced", ())))
 
 
 def _of_versions(raft: Mapping[str, Any]) -> Iterator[Metric]:

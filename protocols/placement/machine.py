@@ -115,6 +115,8 @@ class PlacementTable(StateMachine):
         """The target while there are labels. It depends on where the partitions were before."""
         self.dead: tuple[NodeId, ...] = ()
         """The members that the placement does without; see `repair.py`."""
+        self.unreplaced: tuple[NodeId, ...] = ()
+        """The dead members whose place no other node has taken, in the order of their deaths."""
         self.control_index = 0
         self.changes = 0
         self._moment = Moment()
@@ -143,6 +145,7 @@ class PlacementTable(StateMachine):
             self._report(operation)
         elif isinstance(operation, RecordDead):
             self._record_dead(operation.nodes)
+            self.unreplaced = tuple(node for node in operation.unreplaced if node in self.dead)
         elif isinstance(operation, RecordLabels):
             self._label(operation.node, Labels(operation.zone, operation.avoids_leading))
         else:
@@ -356,6 +359,7 @@ class PlacementTable(StateMachine):
                 del self.nodes[row.node]
                 self._label(row.node, _NO_LABELS)
                 self.dead = tuple(node for node in self.dead if node != row.node)
+                self.unreplaced = tuple(node for node in self.unreplaced if node != row.node)
 
     # --- the rest of a state machine ------------------------------------------------------------
 
@@ -369,16 +373,22 @@ class PlacementTable(StateMachine):
             [node.to_row() for node in self.nodes.values()],
             list(self.groups.values()),
         )
-        # Without labels and dead members, the chunk is as in earlier releases.
-        later = (self.labels, self.planned, self.dead)[
-            : 3 if self.dead else 2 if self.labels else 0
-        ]
+        # The chunk ends with its last part that is in use, so that it is as in earlier releases.
+        later: tuple[object, ...] = ()
+        if self.unreplaced:
+            later = self.labels, self.planned, self.dead, self.unreplaced
+        elif self.dead:
+            later = self.labels, self.planned, self.dead
+        elif self.labels:
+            later = self.labels, self.planned
         return iter((_encode((*rows, *later)),))
 
     def restore(self, chunk: bytes) -> None:
         found, self.control_index, nodes, groups, *later = _decode(chunk)
-        labels, planned, *dead = later or ({}, ())
-        self.dead = tuple(dead[0]) if dead else ()
+        unused: list[Any] = [{}, (), (), ()]
+        labels, planned, dead, unreplaced = *later, *unused[len(later) :]
+        self.dead = tuple(dead)
+        self.unreplaced = tuple(unreplaced)
         self.labels = msgspec.convert(labels, dict[NodeId, Labels])
         self.planned = tuple(map(tuple, planned))
         self.found = msgspec.convert(found, CreatePartitions | None)
@@ -390,6 +400,7 @@ class PlacementTable(StateMachine):
 
     def check(self) -> None:
         assert list(self.nodes) == sorted(self.nodes)
+        assert all(node in self.dead for node in self.unreplaced), self.unreplaced
         assert list(self.groups) == list(range(1, len(self.groups) + 1))
         for row in self.groups.values():
             assert row.nodes and len(set(row.nodes)) == len(row.nodes), row

@@ -245,11 +245,13 @@ class RecordLabels(Internal, frozen=True, tag=19):
     avoids_leading: bool
 
 
+@since(9, "unreplaced")
 @since(8)
 class RecordDead(Internal, frozen=True, tag=20):
     """Plan without exactly these members from now on; see `repair.py`."""
 
     nodes: tuple[str, ...]
+    unreplaced: tuple[str, ...] = ()
 
 
 class Size(Message, frozen=True):

@@ -602,11 +602,13 @@ class PlacementPlugin(Replicated):
             return True
         joined, has_changed = _changes(table, members)
         verdict = self._review_silence(table, joined)
+        if self._lists_unreplaced():  # A dead joiner stays one, so it can still replace a member.
+            joined = [node for node in joined if node not in verdict.dead]
         records: list[Internal] = []
         if (joined or has_changed) and not verdict.delays_joins:
             records.append(RecordMembers(CONTROL, index, rows, tuple(map(endpoints_of, members))))
-        if verdict.dead != table.dead:
-            records.append(RecordDead(verdict.dead))
+        if verdict.dead != table.dead or verdict.unreplaced != table.unreplaced:
+            records.append(RecordDead(verdict.dead, verdict.unreplaced))
         if records:
             self._propose(-1, records)  # It has its own key, because a plan may be pending too.
             return True
@@ -626,7 +628,9 @@ class PlacementPlugin(Replicated):
         if not self._repairs():
             return Verdict(())
         live = [*self._groups.live(), *self._bodies.full_peers()]
-        verdict = self._repair.review(table, live, joined, self.port.now())
+        repair = self._repair
+        review = repair.review if self._lists_unreplaced() else repair.review_before_version_9
+        verdict = review(table, live, joined, self.port.now())
         if -1 not in self._proposed:
             for node in (node for node in verdict.dead if node not in table.dead):
                 self.port.note(
@@ -680,12 +684,14 @@ class PlacementPlugin(Replicated):
         """This node's view of the placement, which may lag the leader's."""
         table = self._table()
         reported = self.port.moment(CONTROL).supports(features.BACKUP_REPORTS)
+        unreplaced = table.unreplaced if self._lists_unreplaced() else table.dead
         return {
             "backup_timestamp_seconds": self._backup_time_s if reported else None,
             "partitions": len(table.groups),
             "moving": [row.group for row in table.groups.values() if row.moving],
             "nodes": {node: row.state for node, row in table.nodes.items()},
             "dead": list(table.dead),
+            "unreplaced": [node for node in table.staying() if node in unreplaced],
             "zones": table.zones(table.nodes) if table.has_zones() else {},
             "avoid_leading": list(filter(table.avoids_leading, table.nodes)),
             "has_unrecorded_labels": table.labels_of(self.port.node) != self._labels,
@@ -709,6 +715,9 @@ class PlacementPlugin(Replicated):
 
     def _repairs(self) -> bool:
         return self.port.moment(CONTROL).supports(features.DEAD_MEMBERS)
+
+    def _lists_unreplaced(self) -> bool:
+        return self.port.moment(CONTROL).supports(features.UNREPLACED_MEMBERS)
 
     def _known(self) -> Mapping[NodeId, Member]:
         """The members of group 0 as this node knows them."""

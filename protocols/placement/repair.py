@@ -6,6 +6,9 @@ as in a removal, and they move back once it responds again.
 A member is dead after a long silence, or after a short one if a new node joins: that is probably
 its replacement. The newcomer counts as joining until this is decided, so it gets the dead member's
 share at once, and is not healthy before.
+
+From cluster version 9, a node that is still joining is dead after the long silence too. The verdict
+also lists the dead members that no other node has replaced, which raise an alert.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ RETURNED_AFTER_S = 1.0
 class Verdict(NamedTuple):
     dead: tuple[NodeId, ...]
     delays_joins: bool = False
+    unreplaced: tuple[NodeId, ...] = ()
 
 
 class Repair:
@@ -46,6 +50,30 @@ class Repair:
     ) -> Verdict:
         """`joined` are in group 0's configuration by now, and still joining in the table."""
         self._observe(table, live, now)
+        joining = [node for node, row in table.nodes.items() if row.state == "joining"]
+        lost = [node for node in joining if node in table.dead and node not in live]
+        overdue = [node for node in self.long_silent(now) if node in joining]
+        if overdue and table.can_do_without([*table.dead, *overdue]):
+            lost += overdue
+        arriving = [node for node in joined if node not in lost]
+        verdict = self._judge(table, live, arriving, now)
+        # A joiner has no share to get back. It lives as soon as it responds, and may replace one.
+        returned = [node for node in joining if node in live]
+        dead = [node for node in verdict.dead if node not in returned]
+        dead = [node for node in table.nodes if node in dead or node in lost]
+        newcomers = [] if verdict.delays_joins else [node for node in joined if node not in dead]
+        return Verdict(tuple(dead), verdict.delays_joins, _unreplaced(table, dead, len(newcomers)))
+
+    def review_before_version_9(
+        self, table: PlacementTable, live: Collection[NodeId], joined: Sequence[NodeId], now: float
+    ) -> Verdict:
+        self._observe(table, live, now)
+        return self._judge(table, live, joined, now)
+
+    def _judge(
+        self, table: PlacementTable, live: Collection[NodeId], joined: Sequence[NodeId], now: float
+    ) -> Verdict:
+        """Decide on the members, and on whether the `joined` nodes may become members now."""
         dead = [n for n in table.dead if n not in live or self._age(n, now) < RETURNED_AFTER_S]
         silent = [node for node in table.placeable() if node not in live]
         if not self._after_s or not silent:
@@ -77,3 +105,19 @@ class Repair:
 
     def _age(self, node: NodeId, now: float) -> float:
         return now - self._changed_at[node][1]
+
+
+def _unreplaced(
+    table: PlacementTable, dead: Sequence[NodeId], newcomers: int
+) -> tuple[NodeId, ...]:
+    """The unreplaced members once these are `dead`. Each node that arrives replaces the latest.
+
+    A member that was replaced and returns is such a node. A dead joiner never had a place.
+    """
+    members = table.staying()
+    earlier = [node for node in table.unreplaced if node in dead]
+    new = [node for node in dead if node not in table.dead]
+    unreplaced = [node for node in (*earlier, *new) if node in members]
+    returned = [node for node in members if node in table.dead and node not in dead]
+    arrivals = newcomers + sum(node not in table.unreplaced for node in returned)
+    return tuple(unreplaced[: max(0, len(unreplaced) - arrivals)])

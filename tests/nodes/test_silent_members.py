@@ -216,6 +216,24 @@ def test_a_dead_member_that_responds_is_pending_until_it_has_left_the_list():
     assert codes(status.diagnosis.pending) == ["repairing"] and rows(status)[2][2] == "follower"
 
 
+def test_a_dead_member_that_is_cut_off_is_not_said_to_have_returned():
+    nodes = replaced(silent="")
+    own = nodes[2][2]
+    own["placement"]["dead"] = []
+    own["raft"]["groups"]["0"] |= {"leader": None, "role": "pre-candidate", "applied": 4}
+    (problem,) = observed(nodes).diagnosis.pending
+    assert "c responds here, but counts as dead" in problem.message
+    assert "check the network" in problem.next_step
+
+
+def test_a_dead_joiner_is_only_a_warning():
+    nodes = replaced()
+    for _, _, report in nodes:
+        if report:
+            report["placement"]["nodes"]["c"] = "joining"
+    assert codes(observed(nodes).diagnosis.problems) == ["dead_member"]
+
+
 def test_a_dead_member_holds_up_no_removal():
     nodes = replaced()
     for _, _, report in nodes:

@@ -4,14 +4,28 @@ import pytest
 
 from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.protocols.errors import Code
+from coterie.protocols.placement.machine import PlacementTable
 from coterie.protocols.placement.messages import AddMember, Changed, RecordDead, RemoveMember
 from coterie.protocols.plugin import Moment
 
 from support.zoned_site import GROUPS, Site
 
 
-def new_site(layout, nodes=0, labelled=True, **settings):
-    return Site(layout, nodes, labelled=labelled, version=8, **settings)
+def new_site(layout, nodes=0, labelled=True, version=9, **settings):
+    return Site(layout, nodes, labelled=labelled, version=version, **settings)
+
+
+def unreplaced(site):
+    """What the alert is told."""
+    return site.nodes[site.leader(0).node].engine.status()["placement"]["unreplaced"]
+
+
+def add_without_starting(site):
+    site.until(lambda: not site.sim.operator.busy)
+    node = site.nodes[site.sim.membership.add()]
+    node.is_dead = True
+    site.until(lambda: node.name in table_of(site).nodes)
+    return node
 
 
 def table_of(site):
@@ -74,16 +88,18 @@ def test_a_node_with_a_full_disk_is_not_dead():
     assert not site.leader(0).is_healthy_voter(engine.identity.node) and not table_of(site).dead
 
 
+@pytest.mark.parametrize("version", [8, 9])
 @pytest.mark.parametrize("labelled", [False, True])
-def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, monkeypatch):
+def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, version, monkeypatch):
     monkeypatch.setattr("coterie.bench.verification.simulation.membership.NODES_MAX", 9)
-    site = new_site("abc" * 3, nodes=3, labelled=labelled)
+    site = new_site("abc" * 3, nodes=3, labelled=labelled, version=version)
     for number in range(1, 7):
         site.nodes[dead := f"node{number}"].crash()
         site.until(lambda: not site.sim.operator.busy)
         newcomer = site.nodes[site.sim.membership.add()]
         site.until(lambda new=newcomer: not new.health_problems(), step_s=0.02, within_s=15)
         assert is_without(site, dead)
+        assert len(unreplaced(site)) == (number if version == 8 else 0)
 
 
 def test_a_newcomer_in_another_zone_replaces_nobody():
@@ -122,7 +138,8 @@ def test_a_dead_member_makes_room_for_a_new_node(monkeypatch, lacks):
 def test_a_removal_that_overtakes_the_verdict_keeps_three_copies():
     table = table_of(new_site("aaaa", labelled=False))
     table.apply(Moment(), RemoveMember("node4"))
-    table.apply(Moment(), RecordDead(("node1",)))
+    table.apply(Moment(), RecordDead(("node1",), unreplaced=("node1",)))
+    assert not table.unreplaced
     assert not table.dead and {len(row) for row in table.target()} == {3}
     assert table.apply(Moment(), AddMember("x", *["node1"] * 3)).code is Code.SETTINGS_DIFFER
 
@@ -142,6 +159,7 @@ def test_a_newcomer_that_died_while_it_joined_is_replaced_too(labelled):
     second = site.nodes[site.sim.membership.add()]
     site.until(lambda: not second.health_problems(), within_s=15)
     assert is_without(site, "node1", first.name)
+    assert unreplaced(site) == []
 
 
 @pytest.mark.parametrize("labelled", [False, True])
@@ -183,3 +201,87 @@ def test_the_oldest_member_frees_its_address_though_a_dead_one_may_know_no_other
     site.sim.operator.request("placement", 0, AddMember("new", *["node3"] * 3), results.append)
     site.until(lambda: results)
     assert results == [Changed()]
+
+
+@pytest.mark.parametrize("labelled", [False, True])
+@pytest.mark.parametrize(("version", "repair_s"), [(9, 5), (9, 0), (8, 5)])
+def test_a_machine_that_dies_after_its_addition_counts_as_dead(labelled, version, repair_s):
+    site = new_site("abca", nodes=3, labelled=labelled, version=version, repair_s=repair_s)
+    joiner = add_without_starting(site)
+    site.run(4)
+    assert not table_of(site).dead
+    site.run(4)
+    is_dead = version == 9 and repair_s > 0
+    assert table_of(site).dead == ((joiner.name,) if is_dead else ())
+    assert bool(site.diagnose().pending) != is_dead and unreplaced(site) == []
+    joiner.is_dead = False
+    joiner.start()
+    site.settle()
+
+
+@pytest.mark.parametrize("labelled", [False, True])
+def test_a_dead_joiner_that_starts_late_replaces_a_member_before_it_is_healthy(labelled):
+    site = new_site("abca", nodes=3, labelled=labelled, repair_s=10)
+    joiner = add_without_starting(site)
+    site.until(lambda: table_of(site).dead)
+    site.nodes["node1"].crash()
+    site.run(4)
+    assert table_of(site).dead == (joiner.name,)
+    joiner.is_dead = False
+    joiner.start()
+    site.until(lambda: joiner.name in table_of(site).staying(), step_s=0.01)
+    assert table_of(site).dead == ("node1",)
+    site.until(lambda: not joiner.health_problems(), step_s=0.02)
+    assert is_without(site, "node1") and unreplaced(site) == []
+
+
+def test_a_joiner_that_died_after_it_connected_delays_no_other():
+    site = new_site("abcaa", nodes=3, repair_s=5)
+    site.nodes["node3"].crash()  # No newcomer is in its zone, so it never counts as dead.
+    first = site.nodes[site.sim.membership.add()]
+    site.until(lambda: first.up, step_s=0.01)
+    site.until(lambda: site.leader(0).members[first.name].incarnation, step_s=0.001)
+    first.crash()
+    site.until(lambda: table_of(site).dead == (first.name,))
+    second = site.sim.membership.add()
+    site.until(lambda: second in table_of(site).staying())
+    assert table_of(site).dead == (first.name,)
+
+
+def lose_two_of_five():
+    site = new_site("a" * 6, nodes=5, labelled=False, repair_s=2)
+    for name in ("node1", "node2"):
+        site.nodes[name].crash()
+        site.until(lambda name=name: is_without(site, name))
+    assert unreplaced(site) == ["node1", "node2"]
+    return site
+
+
+def test_a_dead_member_is_unreplaced_until_a_node_joins_or_it_is_removed():
+    site = lose_two_of_five()
+    copy = PlacementTable()
+    copy.restore(*table_of(site).snapshot())
+    assert copy.unreplaced == ("node1", "node2")
+    newcomer = site.sim.membership.add()
+    site.until(lambda: newcomer in table_of(site).staying())
+    site.run(3)
+    assert unreplaced(site) == ["node1"]
+    site.remove("node1")
+    site.until(lambda: "node1" not in table_of(site).nodes, step_s=0.001)
+    assert table_of(site).unreplaced == () and table_of(site).dead == ("node2",)
+
+
+def test_a_member_that_returns_fills_one_place():
+    site = lose_two_of_five()
+    site.nodes["node2"].start()
+    site.until(lambda: table_of(site).dead == ("node1",))
+    assert unreplaced(site) == ["node1"]
+
+
+def test_a_replaced_member_that_returns_takes_the_place_of_another():
+    site = lose_two_of_five()
+    site.sim.membership.add()
+    site.until(lambda: unreplaced(site) == ["node1"])
+    site.nodes["node2"].start()
+    site.until(lambda: table_of(site).dead == ("node1",))
+    assert unreplaced(site) == []

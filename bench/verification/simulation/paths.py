@@ -35,6 +35,7 @@ PATHS = {
     "reservation_waited": "a client waited for a node's memory",
     "rollback": "a node was found to have restarted from an older disk",
     "member_dead": "a silent member was declared dead",
+    "joiner_dead": "a node was declared dead before it had joined",
     "dead_member_returned": "a member came back after its copies had moved",
     "repaired": "all groups had their full tolerance again while a member was down",
     "zone_lost_in_move": "a zone failed while a group had its old and its new voters",

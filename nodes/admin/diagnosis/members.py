@@ -26,8 +26,10 @@ def dead(survey: Survey, has_keys: bool) -> Iterator[Reason]:
     replaced = []
     for name in survey.dead:
         if name in survey.reports:
-            message = f"{name} was dead, and waits to get its share back"
-            yield Reason(Cause.REPAIRING, message, WAIT)
+            # It may have returned, or be cut off from all but us.
+            message = f"{name} responds here, but counts as dead until the cluster hears from it"
+            step = f"if this lasts, check the network between {name} and the other nodes"
+            yield Reason(Cause.REPAIRING, message, step)
         elif held := [group.number for group in survey.groups if group.relies_on(name)]:
             message = f"{name} is dead, and has yet to be replaced in {describe_groups(held)}"
             yield Reason(Cause.REPAIRING, message, WAIT, tuple(held))

@@ -40,7 +40,7 @@ def list_zones(report: Report, survives: Callable[[Collection[str]], bool]) -> l
 def dead_members(report: Report) -> list[str]:
     """The members that the cluster plans without. One that is being removed counts as leaving."""
     placement = report.placement
-    return [node for node in placement.dead if placement.nodes[node] == "member"]
+    return [node for node in placement.dead if placement.nodes[node] != "leaving"]
 
 
 def staying_zones(report: Report) -> dict[str, str]:

@@ -161,6 +161,14 @@ def test_a_dead_member_is_counted_and_does_not_lag(status, group, voter, left):
     assert ("coterie_raft_peer_lag_entries", (("group", "0"), ("peer", "node3"))) not in found
 
 
+def test_the_dead_are_named_and_the_unreplaced_are_counted(status):
+    nodes = dict.fromkeys("abc", "member")
+    status["placement"] = {"nodes": nodes, "dead": ["b", "c"], "unreplaced": ["c"]}
+    found = samples(prometheus(status))
+    assert [found["coterie_member_dead", (("member", node),)] for node in nodes] == [0, 1, 1]
+    assert found["coterie_unreplaced_members", ()] == 1
+
+
 def test_every_metric_is_named_and_described_as_prometheus_wants(status: dict[str, Any]) -> None:
     text = prometheus(status).decode()
     for family in text_string_to_metric_families(text):

@@ -114,6 +114,8 @@ class Deaths:
             )
             if any(name not in dead for name in table.dead):
                 self._reached.add("member_dead")
+                if any(table.nodes[name].state == "joining" for name in table.dead):
+                    self._reached.add("joiner_dead")
                 for node in self._down():  # Some return while their copies move.
                     if node.name in table.dead and self._random.random() < 0.5:
                         self._later(self._random.random() * MOVE_S, partial(self._revive, node))
