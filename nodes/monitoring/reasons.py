@@ -266,6 +266,12 @@ def plugin_differs(node: str, plugin: str) -> Reason:
     return Reason(Cause.PLUGIN_DIFFERS, message, "restart every node with the same packages")
 
 
+def plugin_not_edited(node: str, plugin: str, edited: Sequence[str]) -> Reason:
+    message = f"{node} does not yet run the code for the plugin {plugin} that {', '.join(edited)}"
+    step = "restart every node with the same packages"
+    return Reason(Cause.PLUGIN_DIFFERS, f"{message} have", step)
+
+
 def plugin_resync(node: str, plugin: str) -> Reason:
     return Reason(
         Cause.PLUGIN_RESYNC,

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from ....protocols.replica.idempotency import KEPT_US
 from ...monitoring.reasons import (
     Reason,
     plugin_differs,
+    plugin_not_edited,
     plugin_resync,
     plugin_stopped,
     plugin_unsaved,
@@ -28,20 +29,38 @@ def settings(survey: Survey) -> Iterator[Reason]:
             yield from report.process.risks
 
 
-def plugin_problems(reports: Mapping[str, Report]) -> list[Reason]:
+def plugin_faults(reports: Mapping[str, Report]) -> list[Reason]:
+    """The plugins that have stopped, or whose snapshots fail."""
     stopped: dict[tuple[str, str, str], list[str]] = {}
     unsaved: dict[tuple[str, str], list[str]] = {}
-    edited = []
     for name, report in reports.items():
         raft = report.raft
         for plugin, summary, step in raft.stopped_plugins:
             stopped.setdefault((plugin, _cause(report, plugin, summary), step), []).append(name)
         for plugin, summary in raft.unsaved_plugins:
             unsaved.setdefault((plugin, _cause(report, plugin, summary)), []).append(name)
-        edited += [plugin_differs(name, one) for one in raft.edited_plugins]
-        edited += [plugin_resync(name, one) for one in raft.resyncing_plugins]
     problems = [plugin_stopped(nodes, *fault) for fault, nodes in stopped.items()]
-    return problems + [plugin_unsaved(nodes, *fault) for fault, nodes in unsaved.items()] + edited
+    return problems + [plugin_unsaved(nodes, *fault) for fault, nodes in unsaved.items()]
+
+
+def plugin_differences(reports: Mapping[str, Report], members: Collection[str]) -> Iterator[Reason]:
+    """The nodes that have other code for a plugin than their peers, or another state of it."""
+    edited: dict[str, list[str]] = {}
+    for name, report in reports.items():
+        for plugin in report.raft.edited_plugins:
+            edited.setdefault(plugin, []).append(name)
+    for plugin, nodes in edited.items():
+        yield from _minority(plugin, nodes, members)
+    for name, report in reports.items():
+        yield from (plugin_resync(name, plugin) for plugin in report.raft.resyncing_plugins)
+
+
+def _minority(plugin: str, edited: list[str], members: Collection[str]) -> list[Reason]:
+    """Name the nodes whose code differs from that of most members, whichever is in force."""
+    others = [name for name in members if name not in edited]
+    if others and 2 * len(others) < len(members):
+        return [plugin_not_edited(name, plugin, edited) for name in others]
+    return [plugin_differs(name, plugin) for name in edited]
 
 
 def _cause(report: Report, plugin: str, summary: str) -> str:

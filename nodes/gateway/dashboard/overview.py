@@ -173,7 +173,7 @@ class Overview:
         reports = status.reports
         problems = [p for p in overview.reasons if p.code not in _LIMITS + _PLUGIN_FAULTS]
         redacted = {name: decode(without_plugin_errors(one.json)) for name, one in reports.items()}
-        problems += [p for p in processes.plugin_problems(redacted) if p.code in _PLUGIN_FAULTS]
+        problems += processes.plugin_faults(redacted)
         problems += limits.warnings(reports, partial(redact_use, rights))
         return msgspec.structs.replace(overview, overloads=overloads, reasons=problems)
 

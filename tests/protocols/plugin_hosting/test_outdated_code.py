@@ -2,6 +2,8 @@
 
 import pytest
 
+from coterie.nodes.admin.diagnosis.processes import plugin_differences
+from coterie.nodes.admin.report import decode_all
 from coterie.nodes.monitoring.health import HealthMonitor
 
 from support.plugin_engines import NODES, Engines
@@ -18,6 +20,12 @@ def outdated(cluster):
         for node, engine in cluster.engines.items()
         if any("outdated" in one.message for one in HealthMonitor(engine).check(engine.now))
     ]
+
+
+def named_by_status(cluster):
+    reports = decode_all({node: engine.status() for node, engine in cluster.engines.items()})
+    problems = plugin_differences(reports, cluster.nodes)
+    return [one.message.split()[0] for one in problems if one.code == "plugin_differs"]
 
 
 def miss_a_fix(group, nodes=NODES):
@@ -42,7 +50,7 @@ def test_a_member_that_returns_with_the_old_code_is_named(group, gets_snapshot, 
         cluster.restart(code(b"fixed", group=group), nodes=nodes[1:])
     cluster.restart(code(group=group, apply=picky), nodes=["n0"], turns=1000)
     assert bool(cluster.engines["n0"].log.snapshots.installed) >= gets_snapshot
-    assert outdated(cluster) == ["n0"]
+    assert outdated(cluster) == named_by_status(cluster) == ["n0"]
     assert cluster.leader(group) != "n0" and sell(cluster, 3, group, turns=50) == Sold(1)
     cluster.restart(code(b"fixed", group=group), nodes=["n0"], turns=500)
     assert not outdated(cluster)
@@ -63,3 +71,32 @@ def test_no_node_of_a_rollout_or_a_rollback_is_outdated(group):
         for node in NODES:
             cluster.restart(code(source, group=group), nodes=[node], turns=400)
             assert not outdated(cluster)
+
+
+def test_status_names_the_minority_during_a_rollout():
+    cluster = Engines(code())
+    sell(cluster, 1)
+    for node, named in (("n1", ["n1"]), ("n2", ["n0"]), ("n0", [])):
+        cluster.restart(code(b"edited"), nodes=[node], turns=400)
+        assert named_by_status(cluster) == named
+
+
+def test_status_names_a_member_that_is_down_during_a_rollout():
+    cluster = Engines(code())
+    sell(cluster, 1)
+    del cluster.engines["n0"]
+    cluster.restart(code(b"edited"), nodes=["n1", "n2"], turns=400)
+    assert named_by_status(cluster) == ["n0"]
+
+
+def test_the_last_node_of_a_rollout_stays_healthy_if_it_loses_the_lead():
+    """An edit of a plugin in group 0 comes into force with the first edited leader."""
+    cluster = Engines(code(group=0))
+    sell(cluster, 1, group=0)
+    cluster.restart(code(b"edited", group=0), nodes=["n1", "n2"], turns=400)
+    paused = cluster.engines.pop("n0")
+    cluster.run(500)
+    assert sell(cluster, 1, group=0, turns=50) == Sold(1)
+    cluster.engines["n0"] = paused
+    cluster.run(300)
+    assert paused.hosted.code.edited == ["sales"] and not outdated(cluster)

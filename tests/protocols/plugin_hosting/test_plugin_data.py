@@ -6,9 +6,9 @@ import tracemalloc
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.placement.messages import ReadState, StatePiece
+from coterie.protocols.placement.messages import Changed, ReadState, SetPlugin, StatePiece
 from coterie.protocols.plugin import Command, Migration
-from coterie.protocols.plugin_hosting.states import READING, RUNNING, STOPPED
+from coterie.protocols.plugin_hosting.states import LOADING, READING, RUNNING, STOPPED
 from coterie.protocols.records import COMMANDS, EntryRecord
 
 from support.plugin_engines import NODES, Engines
@@ -91,6 +91,97 @@ def test_a_second_try_reads_the_disk_while_the_log_goes_on(has_snapshot):
     cluster.assert_equal()
 
 
+def test_a_second_try_takes_the_operations_that_come_while_it_loads():
+    def restore(book, chunk):
+        book.total = chunk[0]
+
+    cluster = Engines(code(snapshot=lambda book: [bytes([book.total])] * 200, restore=restore))
+    sell(cluster, 1)
+    save(cluster)
+    fail_once(cluster, node := follower(cluster))
+    sell(cluster, 2, turns=20)
+    sell(cluster, 4)
+    assert cluster.guest(node).state is LOADING
+    cluster.run(300)
+    assert cluster.machine(node).total == 7
+
+
+def test_a_snapshot_from_before_a_removal_is_not_the_base():
+    cluster = SlowDisks(code())
+    sell(cluster, 8)
+    save(cluster)
+    for change in (SetPlugin("sales", False, 0), SetPlugin("sales", True, 1)):
+        assert cluster.call("placement", 0, change, turns=100) == Changed()
+    assert sell(cluster, 1) == Sold(0)
+    fail_once(cluster, node := follower(cluster))
+    sell(cluster, 2, turns=100)
+    assert cluster.machine(node).total == 3
+
+
+def test_a_read_of_the_log_that_finds_nothing_is_repeated():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    cluster.slow = [node := follower(cluster)]
+    fail_once(cluster, node)
+    sell(cluster, 2)
+    cluster.held = [(node, (*read[:-1], [])) for _, read in cluster.held]
+    cluster.release()
+    assert cluster.machine(node).total == 3 and "unreadable" not in str(cluster.warnings)
+
+
+def test_a_node_that_reads_a_journal_has_not_replayed_its_log():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    cluster.slow = [node := follower(cluster)]
+    fail_once(cluster, node)
+    sell(cluster, 2)
+    code_in_force = cluster.engines[node].hosted.code
+    group = cluster.engines[node].hosted._groups[1]
+    assert not code_in_force.has_replayed(group)
+    cluster.release()
+    assert code_in_force.has_replayed(group)
+
+
+def test_a_leaders_snapshot_does_not_wait_for_a_read():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    cluster.slow = [node := follower(cluster)]
+    fail_once(cluster, node)
+    sell(cluster, 2)
+    away = cluster.engines.pop(node)
+    sell(cluster, 4)
+    save(cluster)
+    cluster.run(300)
+    cluster.engines[node] = away
+    cluster.run(500)
+    assert away.log.snapshots.installed and cluster.machine(node).total == 7
+
+
+def test_a_read_waits_for_the_replica_to_reach_a_recorded_snapshot():
+    """A leader's snapshot is only recorded if its entries were committed here meanwhile."""
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    node = follower(cluster)
+    group = cluster.engines[node].hosted._groups[1]
+    data = cluster.guest(node).data
+    data.note_snapshot(group.replica.applied + 1)
+    assert not any(data.read(group) for _ in range(10)) and data.journal is None
+
+
+def test_an_unchecked_edit_has_its_journal_in_memory_only_for_a_snapshot():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    cluster.restart(code(b"edited"), nodes=[node := follower(cluster)])
+    cluster.engines[cluster.leader(1)].hosted.code.append_checksums = lambda group: None
+    sell(cluster, 2, turns=100)
+    assert not cluster.guest(node).can_save()
+    save(cluster)
+    cluster.run(20)
+    snapshot = cluster.engines[node].log.groups[1].snapshot
+    assert snapshot and b"/journal/sales" in cluster.files[snapshot]
+    assert cluster.guest(node).data.journal is None
+
+
 def test_an_operation_is_found_among_repeats_and_refused_commands():
     cluster = SlowDisks(code())
     group = cluster.engines[cluster.leader(1)].log.groups[1]
@@ -141,11 +232,21 @@ def test_a_read_begins_again_when_a_snapshot_replaces_its_entries():
     assert "unreadable" not in str(cluster.warnings)
 
 
-def test_a_journal_that_cannot_be_read_is_resynced():
+def lose_entries(cluster, node):
+    cluster.records[node] = [one for one in cluster.records[node] if type(one) is not EntryRecord]
+
+
+def cut_snapshot(cluster, node):
+    save(cluster)
+    snapshot = cluster.engines[node].log.groups[1].snapshot
+    cluster.files[snapshot] = cluster.files[snapshot][:-10]
+
+
+@pytest.mark.parametrize("damage", [lose_entries, cut_snapshot])
+def test_a_journal_that_cannot_be_read_is_resynced(damage):
     cluster = SlowDisks(code())
     sell(cluster, 1)
-    node = follower(cluster)
-    cluster.records[node] = [one for one in cluster.records[node] if type(one) is not EntryRecord]
+    damage(cluster, node := follower(cluster))
     fail_once(cluster, node)
     sell(cluster, 2, turns=400)
     assert "unreadable" in str(cluster.warnings) and not cluster.guest(node).data.has_gap()

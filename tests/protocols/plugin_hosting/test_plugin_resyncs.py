@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from coterie.nodes.admin.diagnosis import Diagnosis
-from coterie.nodes.admin.diagnosis.processes import plugin_problems
+from coterie.nodes.admin.diagnosis.processes import plugin_differences
 from coterie.nodes.admin.report import decode_all
 from coterie.nodes.server.turn import DISK_IS_SLOW
 from coterie.protocols.errors import Code
@@ -219,7 +219,7 @@ def test_a_leader_that_needs_a_resync_holds_member_wait_and_hands_over():
     leader.hosted.refusing = lambda: DISK_IS_SLOW
     cluster.restart(OLD, nodes=["n2"], turns=50)
     reports = decode_all({node: one.status() for node, one in cluster.engines.items()})
-    problems = plugin_problems(reports)
+    problems = list(plugin_differences(reports, NODES))
     assert [problem.code for problem in Diagnosis(problems).pending] == ["plugin_resync"]
     hand_over(cluster, "n2")
     assert resyncing(cluster) == ["n2"] and not resyncs(cluster, 1)
