@@ -27,7 +27,8 @@ QUEUES = "a b c"
 
 
 @pytest.fixture
-def kubernetes(tmp_path):
+def kubernetes(tmp_path, request):
+    """Its parameter has more variables for the pods."""
     if sys.platform != "linux":
         pytest.skip("needs all of 127.0.0.0/8")
     if shutil.which("openssl") is None:
@@ -36,6 +37,7 @@ def kubernetes(tmp_path):
     for manifest in MANIFEST.parent.glob("kubernetes*.yaml"):
         shutil.copy(manifest, tmp_path / "docker")
     with contextlib.closing(Kubernetes(tmp_path)) as found:
+        found.env |= getattr(request, "param", {})
         found.run(INSTALL)
         yield found
 
@@ -175,3 +177,35 @@ def test_back_up_rotate_the_keys_and_restore(kubernetes, tmp_path):
     assert len(list(tmp_path.glob("claims/data-*/old-*/node.json"))) == 3
     kubernetes.run("kubectl create job second --from=cronjob/coterie-backup")
     assert len(list(tmp_path.glob("claims/coterie-backups/*.backup"))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("kubernetes", [{"COTERIE_REPAIR_AFTER": "5"}], indirect=True)
+def test_each_loop_stops_at_one_of_five_pods_that_does_not_come_back(kubernetes, tmp_path):
+    def states():
+        return re.findall(r"(?m)^coterie-\d +\S+ +(\w+)", kubernetes.run(f"{COTERIE} member ls"))
+
+    def impatient(text):
+        return text.replace("--timeout 600", "--timeout 3")
+
+    kubernetes.pending = {"coterie-3"}
+    assert "it has not connected yet" in kubernetes.run(impatient(SCALE_UP), code=75)
+    kubernetes.run(f"{COTERIE} member wait --timeout 60")
+    assert states() == ["member", "member", "member", "dead"]
+
+    kubernetes.pending = set()
+    kubernetes.run(SCALE_UP[SCALE_UP.rindex("for pod") :])
+    kubernetes.run(script("With a CronJob"))
+    kubernetes.pending = {"coterie-1"}  # Its zone also has coterie-4.
+    kubernetes.delete_pods("coterie-1")
+    kubernetes.run(f"{COTERIE} member wait --allow-dead --timeout 60")
+    assert "coterie-1 has not come back" in kubernetes.run(impatient(SCALE_DOWN), code=75)
+    assert states() == ["member", "dead", "member", "member", "member"]
+
+    restore = script("Restore on Kubernetes").replace(
+        'coterie-2"', 'coterie-2 coterie-3 coterie-4"'
+    )
+    kubernetes.run(restore, code=1)
+    assert len(list(tmp_path.glob("claims/data-*/old-*/node.json"))) == 5
+    assert (tmp_path / "new-data").exists()

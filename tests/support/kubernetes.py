@@ -29,7 +29,7 @@ kubectl() {
         test $2 != -i || shift
         ( . pods/$2.env; cd pods/$2; shift 3; exec "$@" )
     else
-        echo "$*" >&3; read done <&4
+        echo "$*" >&3; read code <&4; return $code
     fi
 }
 """
@@ -48,6 +48,8 @@ class Kubernetes:
         self.env["PATH"] = f"{program.parent}:{self.env['PATH']}"
         self.template, self.wanted = None, []
         self.pods, self.addresses, self.starts = {}, {}, []
+        self.pending = set()
+        """The pods that do not start."""
         self._restart_at = {}
         self._job = None
 
@@ -63,8 +65,8 @@ class Kubernetes:
         (number,) = (p["containerPort"] for p in self.container["ports"] if p["name"] == name)
         return int(self.move_ports(str(number)))
 
-    def run(self, script):
-        """Run a shell script, expect it to succeed and return its output."""
+    def run(self, script, code=0):
+        """Run a shell script, expect this exit code and return its output."""
         script = self.move_ports(script).replace("/tmp/", "tmp/").replace(" /data", " data")
         command = ["sh", "-ec", KUBECTL + script]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -74,15 +76,14 @@ class Kubernetes:
             def serve():
                 readable = select.select([shell.stdout], [], [], 0)[0]
                 if readable and (line := shell.stdout.readline()):
-                    self._kubectl(line.split())
-                    print(file=shell.stdin, flush=True)
+                    print(self._kubectl(line.split()) or 0, file=shell.stdin, flush=True)
                 return shell.poll() is not None
 
             try:
                 self.until(serve, f"the script ends; see {output}")
             finally:
                 shell.kill()
-        assert shell.returncode == 0, output.read_text()
+        assert shell.returncode == code, output.read_text()
         return output.read_text()
 
     def until(self, condition, what):
@@ -129,6 +130,7 @@ class Kubernetes:
             process.wait()
 
     def _kubectl(self, words):
+        """Returns an exit code if the command fails."""
         match words:
             case ["create", "secret", "generic", name, *files]:
                 self._create_secret(name, dict(file.split("=")[1:] for file in files))
@@ -155,7 +157,9 @@ class Kubernetes:
                 pass  # the job has run, and the pod is only a folder
             case ["delete", "pod", "coterie-volume", *_]:
                 shutil.rmtree(self.directory / "pods" / "coterie-volume", ignore_errors=True)
-            case ["rollout", "status", "statefulset/coterie"]:
+            case ["rollout", "status", "statefulset/coterie", "--timeout=1h"]:
+                if self.pending.intersection(self.wanted):
+                    return 1
                 self.wait_until_ready()
             case ["wait", "--for=delete", *pods, _]:
                 assert not {pod.removeprefix("pod/") for pod in pods} & self.pods.keys()
@@ -165,6 +169,7 @@ class Kubernetes:
                     shutil.rmtree(self.directory / "claims" / claim)
             case _:
                 raise AssertionError(f"unexpected: kubectl {words}")
+        return None
 
     def _apply(self, kind, name, spec):
         if kind == "StatefulSet":
@@ -212,6 +217,8 @@ class Kubernetes:
     def _reconcile(self):
         self.delete_pods(*(pod for pod in self.pods if pod not in self.wanted))
         for pod in self.wanted:
+            if pod in self.pending:
+                continue
             if pod not in self.pods:
                 self._start(pod)
             elif self.pods[pod].poll() is not None:  # a StatefulSet's restartPolicy is Always

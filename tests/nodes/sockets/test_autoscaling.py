@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import threading
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -30,12 +31,15 @@ ZONES = "abc"
 
 
 class Group(contextlib.ExitStack):
-    def __init__(self, directory):
+    def __init__(self, directory, host="127.0.0.1"):
         super().__init__()
-        self.directory, self.base, self.nodes = directory, free_base(6), {}
+        self.directory = directory
+        self.base = free_base(7)
+        self.host = host
+        self.nodes = {}
 
     def address(self, number):
-        return f"127.0.0.1:{self.base + number - 1}"
+        return f"{self.host}:{self.base + number - 1}"
 
     @property
     def addresses(self):
@@ -49,35 +53,40 @@ class Group(contextlib.ExitStack):
         self.callback(process.kill)
         return process
 
-    def start(self, number, folder):
-        node = running("node", "--config", "coterie.toml", "--data", "data", cwd=folder)
+    def start(self, number, folder, *flags):
+        node = running("node", "--config", "coterie.toml", "--data", "data", *flags, cwd=folder)
         self.nodes[number] = self.enter_context(node)
 
-    def create(self):
-        peers = ",".join(f"node{n}={self.address(n)}" for n in (1, 2, 3))
-        zones = ",".join(f"node{n}={zone}" for n, zone in enumerate(ZONES, 1))
+    def create(self, count=3, *flags):
+        numbers = range(1, count + 1)
+        peers = ",".join(f"node{n}={self.address(n)}" for n in numbers)
+        zones = ",".join(f"node{n}={ZONES[(n - 1) % 3]}" for n in numbers)
         assert not self.shell(
             f"coterie init --peers {peers} --zones {zones}", self.directory
         ).wait()
-        for number in 1, 2, 3:
-            self.start(number, self.directory / f"cluster/node{number}")
+        for number in numbers:
+            self.start(number, self.directory / f"cluster/node{number}", *flags)
         script = f"coterie member wait --keys cluster/admin.key --timeout 60\n{PREPARE}"
         assert not self.shell(script, self.directory).wait()
 
-    def replace(self, dead):
-        self.nodes.pop(dead).kill()
-        number = dead + 3
-        machine = self.directory / f"vm{number}"
+    def boot(self, name, number, zone, script=BOOT):
+        """Run the script on a new machine that has this number's address."""
+        machine = self.directory / name
         shutil.copytree(self.directory / "joining", machine / "joining")
-        script = BOOT.replace("-g coterie ", "").replace("/etc/coterie", "etc")
-        boot = self.shell(
+        script = script.replace("-g coterie ", "").replace("/etc/coterie", "etc")
+        return self.shell(
             script.replace(":8001", f":{self.base + number + 999}"),
             machine,
-            NAME=machine.name,
+            NAME=name,
             ADDRESS=self.address(number),
-            ZONE=ZONES[dead - 1],
+            ZONE=zone,
             JOIN=self.addresses,
         )
+
+    def replace(self, dead, number):
+        self.nodes.pop(dead).kill()
+        machine = self.directory / f"vm{number}"
+        boot = self.boot(machine.name, number, ZONES[(dead - 1) % 3])
         until((machine / "enabled").exists, "the script starts the service")
         self.start(number, machine / "etc")
         assert boot.wait(60) == 0
@@ -112,7 +121,7 @@ def test_all_machines_are_replaced_and_every_client_follows(tmp_path):
             load = pool.submit(keep_working, client, stop)
             try:
                 for dead in 1, 2, 3:
-                    group.replace(dead)
+                    group.replace(dead, dead + 3)
             finally:
                 stop.set()
             count = load.result()
@@ -138,3 +147,39 @@ def test_all_machines_are_replaced_and_every_client_follows(tmp_path):
         files = [*tmp_path.glob("vm*/etc/node.key"), *tmp_path.glob("cluster/*/node.key")]
         assert len({tomllib.loads(file.read_text())["own_secret"] for file in files}) == 6
         assert "own_secret" not in (tmp_path / "joining/node.key").read_text()
+
+
+CERTIFY = """openssl req -x509 -newkey rsa:2048 -nodes -days 1 -subj /CN=group \\
+    -addext subjectAltName=DNS:group -keyout joining/tls.key -out joining/tls.crt"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8")
+def test_with_https_the_script_ends_whether_or_not_its_machine_joins(tmp_path):
+    impatient = re.sub(r"(?m)^retry \d+ ", "retry 2 ", BOOT)
+    # With a certificate, a node listens on its own address and not on 127.0.0.1.
+    with Group(tmp_path, host="127.0.0.2") as group:
+        group.create(5, "--repair-after", "8")
+        assert not group.shell(CERTIFY, tmp_path).wait()
+        keys = tmp_path / "cluster/admin.key"
+        endpoints = [f"tcp://{group.address(number)}" for number in (3, 4, 5)]
+
+        def unreplaced():
+            with Administration(endpoints, keys=keys) as cluster:
+                return cluster.described()["node3"]["placement"]["unreplaced"]
+
+        assert group.boot("refused", 3, "c", impatient).wait(60) == 1  # node3 has that address
+        assert not (tmp_path / "refused/enabled").exists()
+
+        group.nodes.pop(1).kill()
+        assert group.boot("stillborn", 7, "a", impatient).wait(60) == 1
+        assert (tmp_path / "stillborn/enabled").exists()
+        wait = f"coterie member wait --keys {keys} --endpoints {group.addresses} --timeout 60"
+        assert not group.shell(f"{wait} --allow-dead", tmp_path).wait()
+        assert unreplaced() == ["node1"]
+
+        group.replace(2, 6)
+        assert "http_tls_cert" in (tmp_path / "vm6/etc/coterie.toml").read_text()
+        assert not group.shell(f"{wait} vm6", tmp_path).wait()
+        assert unreplaced() == ["node1"]

@@ -21,6 +21,7 @@ from support.releases import ROOT, export_release
 pytestmark = pytest.mark.slow
 
 NODES = ("node1", "node2", "node3")
+FIVE = (*NODES, "node4", "node5")
 SECTIONS = (ROOT / "docs" / "runbook.md").read_text().split("\n## ")[1:]
 SCRIPTS = {s.partition("\n")[0]: "".join(re.findall(r"```sh\n(.*?)```", s, re.S)) for s in SECTIONS}
 RESTORE = SCRIPTS["Restore"] + SCRIPTS["Start the new cluster"]
@@ -74,12 +75,12 @@ service() {
 
 
 class Site:
-    def __init__(self, directory):
+    def __init__(self, directory, nodes=NODES):
         self.directory = directory
-        ports = find_free(12)
-        self.addresses = [":".join(map(str, ["127.0.0.1", *ports[n::4]])) for n in range(4)]
+        ports = find_free(15)
+        self.addresses = [":".join(map(str, ["127.0.0.1", *ports[n::5]])) for n in range(5)]
         self.endpoints = ",".join(f"tcp://127.0.0.1:{port}" for port in ports[:3])
-        self.peers = ",".join(map("=".join, zip(NODES, self.addresses, strict=False)))
+        self.peers = ",".join(map("=".join, zip(nodes, self.addresses, strict=False)))
         self.keys = directory / "cluster" / "admin.key"
         assert UNIT["Restart"] == "on-failure"
         self.env = clean_environment(
@@ -88,10 +89,10 @@ class Site:
             STATE=STATE,
             BIN=UNIT["Environment"].removeprefix("PATH=").partition(":")[0],
         )
-        self.setup = f"{HOSTS}{SCRIPTS['Setup']}PEERS={self.peers}\n"
+        self.setup = f"{HOSTS}{SCRIPTS['Setup']}PEERS={self.peers} NODES='{' '.join(nodes)}'\n"
         self.token = self.written = 0
         self.run("coterie init --peers $PEERS --out cluster")
-        for node in NODES:
+        for node in nodes:
             shutil.copytree(directory / "cluster" / node, directory / node / "etc" / "coterie")
 
     def run(self, script, code=0):
@@ -341,3 +342,84 @@ def test_a_removed_node_is_not_restarted(site):
     site.run(f"node=node4; stop_node{rest}coterie member check $NODES --all")
     assert list(site.data("node4").iterdir()) == []
     site.check_and_write()
+
+
+BAD_ROLLOUT = r"""
+start_node() {
+    case " $BROKEN " in *" $1 "*)
+        echo 'cache_eviction = "seive"' >> $1/etc/coterie/coterie.toml; touch broken ;;
+    esac
+    ssh "$1" sudo systemctl enable --now coterie
+}
+"""
+LATE_WAITS = r"""
+coterie() {    # The node is dead and its loss is repaired before the script waits for it.
+    if test "$1 $2" = "member wait" && test -e broken; then
+        "$PYTHON" -P -m coterie member wait --allow-dead --timeout 90 || exit 99
+        set -- "$@" --timeout 1
+    fi
+    "$PYTHON" -P -m coterie "$@"
+}
+"""
+LOOPS = {
+    "Rolling restart": (SCRIPTS["Rolling restart"], FIVE[1:]),
+    "Upgrade": (SCRIPTS["Upgrade"], FIVE[1:]),
+    "A plugin stops": (SCRIPTS["A plugin stops"], FIVE[1:]),
+    "A plugin never returns": (SCRIPTS["A plugin never returns"], ["node2"]),
+    "Start the new cluster": (f"coterie snapshot save before-upgrade.backup\n{RESTORE}", ["node2"]),
+    "Replace a disk": (SCRIPTS["Replace a disk"], ["node2"]),
+}
+"""Each script, and the nodes that will not start again. It must stop at node2."""
+
+
+@pytest.fixture
+def five(tmp_path):
+    site = Site(tmp_path, FIVE)
+    site.env["COTERIE_REPAIR_AFTER"] = "10"
+    try:
+        site.start()
+        yield site
+    finally:
+        site.run("for node in $NODES; do stop_node $node; done")
+        until(lambda: processes_of(tmp_path) == [], "the nodes have exited")
+
+
+def down(site):
+    return [node for node in FIVE if not (site.directory / node / "active").exists()]
+
+
+def test_every_loop_is_tested_on_five_nodes():
+    with_loops = {name for name, script in SCRIPTS.items() if re.search(r"\bdo\b", script)}
+    assert with_loops <= {*LOOPS, "Lost majority"}
+
+
+@pytest.mark.parametrize("section", LOOPS)
+def test_a_script_stops_at_a_node_that_does_not_come_back(five, section):
+    script, broken = LOOPS[section]
+    five.check_and_write()
+    output = five.run(f"BROKEN='{' '.join(broken)}'{BAD_ROLLOUT}{LATE_WAITS}{script}", code=75)
+    assert "timed out: node2 has not come back" in output
+    assert down(five) == ["node2"]
+    five.check_and_write()
+
+
+def test_the_rolling_restart_of_earlier_runbooks_stops_too(five):
+    script = SCRIPTS["Rolling restart"].replace("$node --timeout 600", "--timeout 25")
+    output = five.run(f"BROKEN=$NODES{BAD_ROLLOUT}{script}", code=75)
+    assert "timed out: node1 has not come back" in output
+    assert down(five) == ["node1"]
+    five.run("coterie member wait --timeout 60")  # Now node1 is dead from the start.
+
+
+def test_a_wait_goes_on_once_a_new_node_replaces_the_silent_one(site):
+    site.start()
+    site.run("stop_node node3")
+    site.configure_to_join(4)
+    site.run("coterie member wait --timeout 60 & waiting=$!; start_node node4; wait $waiting")
+    assert "node3 has not come back" in site.run("coterie member wait node3 --timeout 0", code=75)
+
+
+def test_a_recovery_stops_at_a_host_that_does_not_respond(five):
+    unreachable = 'stop_node() { test $1 != node2; ssh "$1" sudo systemctl disable --now coterie; }'
+    five.run(f"{unreachable}\n{SCRIPTS['Lost majority']}", code=1)
+    assert down(five) == ["node1"] and not (five.directory / "new-data").exists()
