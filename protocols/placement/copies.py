@@ -135,7 +135,7 @@ class Copies:
         except PluginError:  # The next attempt gets the plugin's journal instead.
             if client in self._copies:
                 self._close(client)
-            return _GONE
+            return _GONE if piece else _PREPARING  # A client only restarts a copy that has begun.
 
     def _read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         if piece == 0:

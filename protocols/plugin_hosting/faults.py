@@ -37,11 +37,18 @@ class Diverged(Exception):
     """This replica differs from a majority of the voters."""
 
 
+SNAPSHOT = "snapshot"
+"""The place that a fault names if the plugin could not be saved."""
+
+
 class PluginError(UnsupportedVersion):
     """A plugin has failed at the entry `index`, or else 0. It keeps no frame of the plugin."""
 
     needs_resync = False
     """The code may be right: this replica differs, or other code has served that entry."""
+
+    has_second_try = False
+    """The replica is rebuilding the plugin, to see whether the error was transient."""
 
     def __init__(self, plugin: str, where: str, error: BaseException, index: int = 0) -> None:
         self.plugin = plugin

@@ -37,7 +37,7 @@ from ..replica.replica import Replica, free
 from ..replica.snapshot import Header, Section
 from . import faults, sections
 from .checksums import Checksums
-from .faults import SKIPPED, Diverged, HistoryChanged, PluginError
+from .faults import SKIPPED, SNAPSHOT, Diverged, HistoryChanged, PluginError
 from .instance import Installed, Instance
 from .journal import (
     STATE,
@@ -83,8 +83,6 @@ class HostedMachine(StateMachine):
         self._loading: Iterator[None] | None = None
         self._may_drop_inputs = False
         self._is_entry_changed = False
-        self._has_retried = False
-        self._will_retry = False
         self._wants_journal = False
         """Whether a snapshot waits for the journal of a running plugin."""
         self._has_blamed_data = False
@@ -102,7 +100,8 @@ class HostedMachine(StateMachine):
 
     def is_loading_or_running(self) -> bool:
         """A plugin that awaits its second try counts as loading."""
-        return self._state in (LOADING, RUNNING) or self._will_retry
+        has_second_try = self.fault is not None and self.fault.has_second_try
+        return self._state in (LOADING, RUNNING) or has_second_try
 
     def needs_turns(self) -> bool:
         """Whether `step` has work to do without a new entry."""
@@ -211,22 +210,24 @@ class HostedMachine(StateMachine):
         is_edited = instance.index > 0 and instance.history.is_edited()
         fault.needs_resync = isinstance(error, Diverged) or is_edited
         is_difference = isinstance(error, Diverged | HistoryChanged)
-        may_be_transient = self._state is RUNNING and not is_difference
+        # A replay takes no snapshot, so it would succeed, and the plugin would fail again.
+        is_final = is_difference or instance.where == SNAPSHOT
+        fault.has_second_try = self._state is RUNNING and not is_final
         self.fault = fault
         self._drop_instance()
         self._on(Event.FAILED)
-        if may_be_transient and not self._has_retried:
+        if fault.has_second_try:
             assert self.code is not None
             self.code.on_fault(self.name, instance.where, error)
-            self._has_retried = True
-            self._will_retry = True
         self.data.end_replay()
         self._end_reading()
 
     def _end_reading(self) -> None:
         if self._state is READING and self.data.journal is not None:
+            assert self.fault is not None
             self._on(Event.READ)
-            if self._will_retry:
+            self.fault.has_second_try &= not self.data.has_gap()
+            if self.fault.has_second_try:
                 self._load_again(Event.RETRIED)
 
     def stop(self, where: str, error: BaseException, index: int = 0) -> None:
@@ -255,7 +256,6 @@ class HostedMachine(StateMachine):
         self._wants_journal = False
 
     def _load_again(self, event: Event) -> None:
-        self._will_retry = False
         if self._state is not MISSING and not self.data.has_gap():
             self._drop_instance()
             self._on(event)
@@ -309,7 +309,7 @@ class HostedMachine(StateMachine):
         self.fault = None
         self._loading = None
         self.data.end_replay()
-        self.saver = Saver(self.name, instance, self._replica, self._on_saved, self._on_save_failed)
+        self.saver = Saver(self.name, instance, self._replica, self._on_save_failed)
         self._on(Event.REPLAYED)
 
     def resync(self, base: Base) -> None:
@@ -318,7 +318,6 @@ class HostedMachine(StateMachine):
             return
         if self._state is STOPPED:
             self._on(Event.RESYNC_ARRIVED)
-        self._has_retried = False
         self._replica.needs_snapshot = True  # A restart must not replay what went wrong.
 
     # --- snapshots ---
@@ -348,16 +347,12 @@ class HostedMachine(StateMachine):
     def _has_journals(self) -> bool:
         return self._replica.moment.supports(features.PLUGIN_JOURNALS)
 
-    def _on_saved(self) -> None:
-        self._has_retried = False
-
     def _on_save_failed(self, error: BaseException) -> None:
         """The plugin serves on for as long as its journal has room."""
         assert self.code is not None
-        self.code.on_fault(self.name, "snapshot", error)
-        if self.data.is_full() and self._has_journals():
-            self._has_retried = True  # The journal is in memory because of an earlier failure.
-            self.stop("snapshot", error)
+        self.code.on_fault(self.name, SNAPSHOT, error)
+        if self.data.has_filled_up() and self._has_journals():
+            self.stop(SNAPSHOT, error)
 
     def hash_parts(self, digests: dict[str, bytes]) -> Iterable[bytes]:
         return self.saver.hash_parts(digests) if self.saver else ()

@@ -21,7 +21,7 @@ from ..replica.migrations import machines_of, migrate
 from ..replica.replica import Replica
 from ..replica.snapshot import READABLE_BYTES_MAX
 from .checksums import History
-from .faults import HistoryChanged
+from .faults import SNAPSHOT, HistoryChanged
 from .journal import Apply, BaseInfo, Compare, Convert, EndEntry, EndSession, Input, Undo
 from .round_trip import RoundTrip
 
@@ -209,7 +209,7 @@ class Instance:
             history.end_results()
             is_compared = one.is_boundary or is_own or history.is_edited()
             if history.fingerprint and self.machine is not None and is_compared:
-                self.where = "snapshot"
+                self.where = SNAPSHOT
                 history.add_state(one.index, self.machine, self.size(), one.is_boundary)
             history.end_entry(one.index)
 

@@ -223,7 +223,7 @@ class NodePlugins:
     ) -> list[Failure]:
         """The responses of a leader that has stopped the plugin, if no peer can take over."""
         fault = self._fault(plugin, number)
-        if fault is None or not self._groups[number].is_leader():
+        if fault is None or fault.has_second_try or not self._groups[number].is_leader():
             return []
         if self._may_pass_on(plugin, number, fault) or self._awaits_removal(plugin, number):
             return []

@@ -34,6 +34,7 @@ class PluginData:
         self._stored_index = 0
         self._required_index: float = 0 if has_disk else FOREVER
         """The disk is current once it has a snapshot at this entry, or a later one."""
+        self._first_input_bytes = 0
         self._newer: Journal | None = None
         """Takes the inputs that come during a replay or a read."""
         self._read: tuple[ReadBack, Steps[Journal]] | None = None
@@ -50,6 +51,13 @@ class PluginData:
 
     def is_full(self) -> bool:
         return self.journal is not None and self.journal.is_full()
+
+    def has_filled_up(self) -> bool:
+        """As `is_full`, but without the inputs that the journal had when it came into memory.
+
+        The group's last snapshot may be old, so a journal from the disk may be full at once.
+        """
+        return self.journal is not None and self.journal.is_full(self._first_input_bytes)
 
     def has_gap(self) -> bool:
         return self.journal is not None and self.journal.has_gap()
@@ -78,12 +86,14 @@ class PluginData:
     def restore(self, base: Base) -> None:
         """Begin again with the base of the replica's snapshot."""
         self._keep(Journal(base, self.bytes_max))
+        self._first_input_bytes = 0
         self.last_number = base.info.last_number
 
     def rebase(self, base: Base, index: int) -> bool:
         """Take the base of a resync that has ended at the entry `index`. False if it is too old."""
         if self.journal is None or not self.journal.rebase(base):
             return False
+        self._first_input_bytes = 0
         self._outdate_disk(index)
         return True
 
@@ -155,6 +165,7 @@ class PluginData:
             assert self._newer is not None
             end.value.extend(self._newer)
             self._keep(end.value)
+            self._first_input_bytes = end.value.input_bytes()
         except DamagedSnapshot as damage:
             text = f"the data of plugin {self._name} in group {group.number} cannot be read"
             group.port.warn("plugin data unreadable", f"{text}: {damage}. It needs a resync")

@@ -12,7 +12,7 @@ from ..replica.commands import EncodedResult, Window
 from ..replica.idempotency import KeyedResults
 from ..replica.replica import Replica
 from ..replica.snapshot import cut
-from .faults import PluginError
+from .faults import SNAPSHOT, PluginError
 from .instance import Instance
 from .journal import KEYS, RESPONSES, STATE, BaseInfo, pieces_of
 from .round_trip import encode
@@ -26,7 +26,6 @@ class Saver:
         name: str,
         instance: Instance,
         replica: Replica,
-        on_saved: Callable[[], None],
         on_failed: Callable[[BaseException], None],
     ) -> None:
         self.fault: PluginError | None = None
@@ -34,7 +33,6 @@ class Saver:
         self._name = name
         self._instance = instance
         self._replica = replica
-        self._on_saved = on_saved
         self._on_failed = on_failed
         self._trial: Iterator[bytes] | None = None
 
@@ -65,7 +63,6 @@ class Saver:
             yield from chunks
             self._replica.needs_snapshot |= self.fault is not None
             self.fault = None
-            self._on_saved()
 
         return until_saved()
 
@@ -95,13 +92,13 @@ class Saver:
                 raise self._fail(error) from None
             if self.is_closed:
                 # A shallow copy may share what the failed call has changed.
-                raise PluginError(self._name, "snapshot", RuntimeError("the plugin has stopped"))
+                raise PluginError(self._name, SNAPSHOT, RuntimeError("the plugin has stopped"))
             if chunk is None:
                 return
             yield chunk
 
     def _fail(self, error: BaseException) -> PluginError:
-        fault = self.fault = PluginError(self._name, "snapshot", error)
+        fault = self.fault = PluginError(self._name, SNAPSHOT, error)
         if not self.is_closed:
             self._on_failed(error)
         return fault

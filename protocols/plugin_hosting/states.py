@@ -46,7 +46,7 @@ TRANSITIONS = (
         [STOPPED],
         Event.RETRIED.value,
         [LOADING],
-        "At once after a running plugin's first exception, which may have been a lack of memory",
+        "At once after a running plugin has raised, perhaps for lack of memory. Its calls wait",
     ),
     Transition(
         [STOPPED],

@@ -110,6 +110,8 @@ def test_a_snapshot_from_before_a_removal_is_not_the_base():
     cluster = SlowDisks(code())
     sell(cluster, 8)
     save(cluster)
+    for engine in cluster.engines.values():
+        engine.log.snapshots.saving = 0  # Another group's snapshot takes long.
     for change in (SetPlugin("sales", False, 0), SetPlugin("sales", True, 1)):
         assert cluster.call("placement", 0, change, turns=100) == Changed()
     assert sell(cluster, 1) == Sold(0)
@@ -143,23 +145,50 @@ def test_a_node_that_reads_a_journal_has_not_replayed_its_log():
 
 
 def test_a_leaders_snapshot_does_not_wait_for_a_read():
-    cluster = SlowDisks(code())
-    sell(cluster, 1)
-    cluster.slow = [node := follower(cluster)]
-    fail_once(cluster, node)
-    sell(cluster, 2)
+    cluster = SlowDisks(code(group=0))
+    sell(cluster, 1, group=0)
+    cluster.slow = [node := next(one for one in NODES if one != cluster.leader(0))]
+    cluster.guest(node, group=0).stop("apply", MemoryError())
+    sell(cluster, 2, group=0)
     away = cluster.engines.pop(node)
-    sell(cluster, 4)
-    save(cluster)
+    sell(cluster, 4, group=0)
+    save(cluster, 0)
     cluster.run(300)
     cluster.engines[node] = away
     cluster.run(500)
-    assert away.log.snapshots.installed and cluster.machine(node).total == 7
+    assert away.log.snapshots.installed and cluster.machine(node, group=0).total == 7
+
+
+def test_every_transient_exception_has_a_second_try_and_fails_no_call():
+    cluster = SlowDisks(code(), nodes=("n0",))
+    for total in (1, 2, 3):
+        cluster.slow = ["n0"]
+        fail_once(cluster, "n0")
+        sell(cluster, 1)
+        assert sell(cluster, 0).code is Code.BUSY
+        cluster.release()
+        assert sell(cluster, 0) == Sold(total)
+
+
+def test_a_snapshot_may_fail_for_a_while_after_many_operations():
+    cluster = SlowDisks(code(None), nodes=("n0",), journal_bytes=1_000)
+    cluster.engines["n0"].log.snapshots.saving = 0  # Another group's snapshot takes long.
+    for _ in range(60):
+        sell(cluster, 1)
+    cluster.machine("n0").snapshot = lambda: {}[1]
+    cluster.engines["n0"].log.snapshots.saving = None
+    save(cluster)
+    cluster.run(1200)
+    assert cluster.guest("n0").data.is_full() and sell(cluster, 0) == Sold(60)
+    for _ in range(60):
+        sell(cluster, 1)
+    cluster.run(600)
+    assert stopped(cluster) == ["n0"]
 
 
 def test_a_read_waits_for_the_replica_to_reach_a_recorded_snapshot():
     """A leader's snapshot is only recorded if its entries were committed here meanwhile."""
-    cluster = SlowDisks(code())
+    cluster = Engines(code())
     sell(cluster, 1)
     node = follower(cluster)
     group = cluster.engines[node].hosted._groups[1]
@@ -315,7 +344,7 @@ def test_a_backup_succeeds_although_a_snapshot_raises():
     cluster = SlowDisks(code(None, snapshot=lambda _: {}[1]))
     sell(cluster, 8)
     attempts = [cluster.call("placement", 1, ReadState(n, 0), turns=30) for n in range(3)]
-    assert [one.code for one in attempts[:2]] == [Code.STALE_REQUEST, Code.BUSY]
+    assert [one.code for one in attempts[:2]] == [Code.BUSY, Code.BUSY]
     assert type(attempts[2]) is StatePiece and b"/journal/sales" in attempts[2].data
 
 
