@@ -9,6 +9,7 @@ import msgspec
 
 from ...clients.config.parsing import describe_bytes
 from ...protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
+from ...protocols.plugin_hosting.outdated import OUTDATED_STEP
 
 
 class Cause(StrEnum):
@@ -227,8 +228,7 @@ def plugin_fault(node: str, plugin: str, cause: str, step: str, peers: Sequence[
 
 def plugin_outdated(node: str, plugin: str) -> Reason:
     message = f"{node} has outdated code for the plugin {plugin}, because it has missed a rollout"
-    step = f"install the same packages as on the other nodes, and restart {node}"
-    return Reason(Cause.PLUGIN_FAULT, message, step)
+    return Reason(Cause.PLUGIN_FAULT, message, f"{OUTDATED_STEP}, and restart {node}")
 
 
 def plugin_loading(node: str, plugin: str) -> Reason:

@@ -15,6 +15,7 @@ from . import faults
 from .code_in_force import CodeInForce
 from .guard import FaultLog, Gate, Guard
 from .hosted_machine import HostedMachine
+from .outdated import OUTDATED_STEP
 from .replica_plugins import plugins_of
 from .resyncs import Peers, PluginState, Resyncs
 from .states import LOADING, READING, RESYNCED, RUNNING
@@ -317,7 +318,10 @@ class NodePlugins:
         unsaved = {one.name: one.save_fault for _, one in self._unwell() if one.save_fault}
         stopped = self.code.stopped
         return {
-            "stopped_plugins": [[name, one.summary, one.step] for name, one in stopped.items()],
+            "stopped_plugins": [
+                [name, one.summary, OUTDATED_STEP if name in self.outdated() else one.step]
+                for name, one in stopped.items()
+            ],
             "unsaved_plugins": [[name, one.summary] for name, one in unsaved.items()],
             "plugin_errors": {name: one.words for name, one in (unsaved | stopped).items()},
             "edited_plugins": self.code.edited,

@@ -11,6 +11,8 @@ from ..raft.hosting_port import GroupPort
 from .checksums import CHECKSUMS, checksums_of
 from .replica_plugins import plugins_of
 
+OUTDATED_STEP = "install the same packages as on the other nodes"
+
 
 class Outdated:
     """Made before group 0 applies its log. `plugins` are those whose code is outdated."""

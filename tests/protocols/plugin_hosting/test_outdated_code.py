@@ -52,6 +52,8 @@ def test_a_member_that_returns_with_the_old_code_is_named(group, gets_snapshot, 
     assert bool(cluster.engines["n0"].log.snapshots.installed) >= gets_snapshot
     assert outdated(cluster) == named_by_status(cluster) == ["n0"]
     assert cluster.leader(group) != "n0" and sell(cluster, 3, group, turns=50) == Sold(1)
+    stops = cluster.engines["n0"].status()["raft"]["stopped_plugins"]
+    assert [step for _, _, step in stops] == ["install the same packages as on the other nodes"]
     cluster.restart(code(b"fixed", group=group), nodes=["n0"], turns=500)
     assert not outdated(cluster)
 

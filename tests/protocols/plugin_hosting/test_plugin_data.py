@@ -202,8 +202,13 @@ def test_an_unchecked_edit_has_its_journal_in_memory_only_for_a_snapshot():
     sell(cluster, 1)
     cluster.restart(code(b"edited"), nodes=[node := follower(cluster)])
     cluster.engines[cluster.leader(1)].hosted.code.append_checksums = lambda group: None
-    sell(cluster, 2, turns=100)
-    assert not cluster.guest(node).can_save()
+    sell(cluster, 2, turns=1000)
+    cluster.cut = [1]  # No heartbeat gives the group a turn.
+    cluster.run(2)
+    assert not cluster.guest(node).prepare_snapshot()
+    cluster.run(8)
+    assert cluster.guest(node).prepare_snapshot()
+    cluster.cut = ()
     save(cluster)
     cluster.run(20)
     snapshot = cluster.engines[node].log.groups[1].snapshot
