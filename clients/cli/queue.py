@@ -165,15 +165,23 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 @click.option("-n", "--count", type=Count(min=1), default=10, help="Number of messages.")
 @click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
 @click.option("--retrying", is_flag=True, help="Show messages that failed and are not dead.")
+@click.option("--after", metavar="ID", help="With --dead, continue after this dead letter.")
 @json_option("Print a JSON list.")
-def peek(name: str, count: int, dead: bool, retrying: bool, as_json: bool) -> None:
+def peek(
+    name: str, count: int, dead: bool, retrying: bool, after: str | None, as_json: bool
+) -> None:
     """Show the next messages of the queue NAME without receiving them."""
     from .queue_report import failure_cells
 
     if dead and retrying:
         raise WrongUsage("give either --dead or --retrying")
+    if after is not None and not dead:
+        raise WrongUsage("--after continues a listing of dead letters; add --dead")
     with opened(name) as found:
-        seen = (found.dead_letters if dead else found.retrying if retrying else found.peek)(count)
+        if dead:
+            seen = found.dead_letters(count, after=after)
+        else:
+            seen = found.retrying(count) if retrying else found.peek(count)
     if as_json:
         echo_json([_to_json(message) for message in seen])
         return
@@ -335,28 +343,39 @@ def delete(name: str) -> None:
     click.echo(f"deleted the queue {name!r}")
 
 
+cause_option = click.option(
+    "--cause", help="In place of IDS, those with this cause, as `queue why` names it."
+)
+
+
 @queue.command()
 @endpoints_option
 @click.argument("name")
 @click.argument("ids", nargs=-1)
-def redrive(name: str, ids: tuple[str, ...]) -> None:
+@cause_option
+def redrive(name: str, ids: tuple[str, ...], cause: str | None) -> None:
     """Requeue the dead letters IDS (default: all) of the queue NAME and print their count."""
     with opened(name) as found:
-        click.echo(str(found.redrive(list(ids) or None)))
+        click.echo(str(found.redrive(list(ids) or None, cause=cause)))
 
 
 @queue.command()
 @endpoints_option
 @click.argument("name")
-@click.argument("ids", nargs=-1, required=True)
-def discard(name: str, ids: tuple[str, ...]) -> None:
+@click.argument("ids", nargs=-1)
+@cause_option
+def discard(name: str, ids: tuple[str, ...], cause: str | None) -> None:
     """Delete the dead letters IDS of the queue NAME and print their count.
 
-    Exits 1 if one of them does not exist.
+    Exits 1 if one of them does not exist, or if none has the cause.
     """
+    if not ids and cause is None:
+        raise WrongUsage("Missing argument 'IDS...'; give the dead letters' ids, or --cause")
     with existing(name) as found:
-        count = found.discard(list(ids))
+        count = found.discard(list(ids) or None, cause=cause)
     click.echo(str(count))
+    if cause is not None and not count:
+        raise Failed("no dead letter has this cause; 'coterie queue why' lists the causes")
     if count < len(set(ids)):
         raise Failed("not every id is a dead letter; 'coterie queue peek --dead' lists them")
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from ...protocols.errors import NOT_REMEMBERED, Code
 from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
+from ...protocols.queue.admission import NAME_MAX
 from ...protocols.queue.messages import (
     ACK,
     CauseCounts,
@@ -35,6 +36,7 @@ from ...protocols.queue.messages import (
     QueueStats,
     QueueStatsList,
     Redrive,
+    ResolveByCause,
     Row,
     Settlement,
 )
@@ -75,6 +77,8 @@ from .views import PeekedMessage, peeked, stats_dict
 PEEK_MAX = 1_000
 REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
+ID_MAX = 2**63 - 1
+OTHER_CAUSES = "other"
 SETTING_NAMES = frozenset(settings_dict(QueueSettings()))
 
 P = ParamSpec("P")
@@ -102,6 +106,22 @@ def _parse_id(text: str) -> int:
         raise ValueError(f"{text!r} is not a message id") from None
     except TypeError:
         raise TypeError(f"a {type(text).__name__} is not a message id: pass message.id") from None
+
+
+def _parse_after(text: str | None) -> int:
+    after = 0 if text is None else _parse_id(text)
+    if not 0 <= after <= ID_MAX:
+        raise ValueError(f"{text!r:.100} is not a message id")
+    return after
+
+
+def _check_cause(cause: str, ids: list[str] | None) -> None:
+    if ids is not None:
+        raise ValueError("give either ids or a cause, not both")
+    if not isinstance(cause, str):
+        raise TypeError(f"a cause must be a string, not {cause!r:.100}; see dead_causes()")
+    if not 0 < len(cause) <= NAME_MAX:
+        raise ValueError(f"{cause!r:.100} is not a cause; pass a key of dead_causes()")
 
 
 def _put_error(name: str, settings: QueueSettings | None, result: object) -> BaseException:
@@ -377,10 +397,14 @@ class AsyncQueue(Named):
         """Return the next `n` messages without leasing them (at most 1,000 and 1 MiB)."""
         return await self._peek(n, False)
 
-    async def dead_letters(self, n: int = 100) -> list[PeekedMessage]:
+    async def dead_letters(self, n: int = 100, *, after: str | None = None) -> list[PeekedMessage]:
         """Return the oldest `n` messages that were rejected or reached `max_deliveries` (at most
-        1,000 and 1 MiB)."""
-        return await self._peek(n, True)
+        1,000 and 1 MiB).
+
+        To continue, pass the last one's id as `after`, until the list is empty. That message may be
+        gone by then. `after` needs cluster version 9.
+        """
+        return await self._peek(n, True, after=_parse_after(after))
 
     async def retrying(self, n: int = 100) -> list[PeekedMessage]:
         """Return `n` ready, delayed or leased messages that have failed before, the latest
@@ -393,12 +417,19 @@ class AsyncQueue(Named):
         found = await self._request(CountCauses(self.name), CauseCounts, CauseCounts((), 0))
         counts = dict(found.counts)
         if found.other:
-            counts["other"] = counts.pop("other", 0) + found.other
+            counts[OTHER_CAUSES] = counts.pop(OTHER_CAUSES, 0) + found.other
         return counts
 
-    async def discard(self, ids: list[str]) -> int:
-        """Delete the dead letters with these ids and return their count. Needs cluster version
-        6."""
+    async def discard(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
+        """Delete the dead letters with these ids, or with this `cause`, and return their count.
+
+        A cause is a key of `dead_causes()`. Needs cluster version 6, or 9 for a cause.
+        """
+        if cause is not None:
+            _check_cause(cause, ids)
+            return await self._resolve_by_cause(cause, discard=True)
+        if ids is None:
+            raise TypeError("discard takes a list of ids, or a cause; purge(dead=True) deletes all")
         check_many("discard", "ids", ids)
         return await self._apply_to_ids(Discard, [_parse_id(text) for text in ids])
 
@@ -414,11 +445,16 @@ class AsyncQueue(Named):
             count, more = count + counted.count, counted.more
         return count
 
-    async def redrive(self, ids: list[str] | None = None) -> int:
-        """Requeue the dead letters with these ids, or all of them, and return their count.
+    async def redrive(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
+        """Requeue the dead letters with these ids, or with this `cause`, or else all of them, and
+        return their count.
 
-        Their delivery counts start again.
+        Their delivery counts start again. A cause is a key of `dead_causes()`, and needs cluster
+        version 9.
         """
+        if cause is not None:
+            _check_cause(cause, ids)
+            return await self._resolve_by_cause(cause, discard=False)
         if ids is not None:
             check_many("redrive", "ids", ids)
             return await self._apply_to_ids(Redrive, [_parse_id(text) for text in ids])
@@ -432,6 +468,20 @@ class AsyncQueue(Named):
             counted = await self._request(Redrive(self.name, above=last), Counted, NOTHING)
             count, more, last = count + counted.count, counted.more, counted.last
         return count
+
+    async def _resolve_by_cause(self, cause: str, discard: bool) -> int:
+        """Pass over the dead letters once, so that one that dies again is not taken twice."""
+        step = ResolveByCause(self.name, (cause,), discard=discard)
+        if cause == OTHER_CAUSES:
+            named = tuple(one for one in await self.dead_causes() if one != OTHER_CAUSES)
+            step = replace(step, causes=named, inverted=True)
+        count = 0
+        while True:
+            counted: Counted = await self._request(step, Counted, NOTHING)
+            count += counted.count
+            if not counted.more:
+                return count
+            step = replace(step, above=counted.last)
 
     async def _apply_to_ids(
         self, operation: type[Redrive | Discard | EndDelays], ids: list[int]
@@ -477,11 +527,13 @@ class AsyncQueue(Named):
         response = await self._request(GetStats(self.name, exact=True), QueueStatsList)
         return response.queues[0] if response.queues else None
 
-    async def _peek(self, count: int, dead: bool, retrying: bool = False) -> list[PeekedMessage]:
+    async def _peek(
+        self, count: int, dead: bool, retrying: bool = False, after: int = 0
+    ) -> list[PeekedMessage]:
         asks_for_all = hasattr(count, "__float__") and count > PEEK_MAX  # such as `math.inf`
         if not asks_for_all and (count := check_integer("n", count)) < 1:
             raise ValueError("n must be 1 or more")
-        peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying)
+        peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying, after=after)
         found = await self._request(peek, Peeked, Peeked(()))
         return [peeked(seen, self._loads, self._wall) for seen in found.messages]
 

@@ -31,6 +31,7 @@ from .messages import (
     RecordLeases,
     Redrive,
     ReportBusy,
+    ResolveByCause,
     Row,
     Settle,
     SettleNamed,
@@ -63,6 +64,9 @@ _NO_ROWS = Failure(Code.MALFORMED, f"put 1 to {ROWS_MAX} messages at once")
 _BODY = Failure(Code.TOO_LARGE, f"a body has at most {BODY_BYTES_MAX} bytes")
 _PRIORITY = Failure(Code.MALFORMED, "a priority is from -128 to 127")
 _TIME = Failure(Code.MALFORMED, "a delay or ttl is from 0 to 366 days")
+_CAUSES = Failure(
+    Code.MALFORMED, f"a cause has at most {NAME_MAX} characters, and `above` is 0 or more"
+)
 _NAMES = Failure(Code.TOO_LARGE, f"group and dedup_id have at most {NAME_MAX} characters")
 _HEADERS = Failure(
     Code.TOO_LARGE, f"at most {HEADERS_MAX} headers totalling {HEADER_BYTES_MAX} characters"
@@ -186,6 +190,12 @@ def _redrive(operation: Redrive) -> Failure | None:
     return _queue(operation)
 
 
+def _resolve_by_cause(operation: ResolveByCause) -> Failure | None:
+    if operation.above < 0 or any(len(cause) > NAME_MAX for cause in operation.causes):
+        return _CAUSES
+    return _queue(operation)
+
+
 def _check_credit(operation: UpdateCredit) -> Failure | None:
     rows = operation.rows
     if len(rows) > CREDITS_MAX:
@@ -208,7 +218,9 @@ def _check_watched(operation: WatchQueues) -> Failure | None:
 
 
 def _peek(operation: Peek) -> Failure | None:
-    return _COUNT if min(operation.count, operation.delayed) < 0 else _queue(operation)
+    if min(operation.count, operation.delayed, operation.after) < 0:
+        return _COUNT
+    return _queue(operation)
 
 
 def _check_get_stats(operation: GetStats) -> Failure | None:
@@ -232,6 +244,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Purge: _queue,
     DeleteQueue: _queue,
     Redrive: _redrive,
+    ResolveByCause: _resolve_by_cause,
     UpdateCredit: _check_credit,
     ParkConsumers: _check_credit,
     WatchCondition: _check_watch,

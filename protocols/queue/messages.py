@@ -340,7 +340,7 @@ class Redrive(Operation, frozen=True, tag=15):
 
 class Counted(Result, frozen=True, tag=16):
     """How many messages an operation affected (0 if there was no queue to delete). If `more`,
-    repeat the redrive above `last`."""
+    repeat the operation above `last`."""
 
     count: int
     more: bool = False
@@ -348,6 +348,7 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
+@since(9, "after")
 @since(7, "leases", "soonest")
 @since(6, "retrying", "delayed")
 @declare(permission=reads("queue"), key="queue")
@@ -362,6 +363,8 @@ class Peek(Query, frozen=True, tag=17):
 
     `soonest` reads the delayed messages in the order in which they come due. `delayed` is then the
     id to continue after. If that message is no longer delayed, the read starts again.
+
+    Dead letters come in the order of their ids, and only those above `after`.
     """
 
     queue: str
@@ -371,6 +374,7 @@ class Peek(Query, frozen=True, tag=17):
     delayed: int = 0
     leases: Annotated[tuple[LeaseRow, ...], Meta(max_length=1_000)] = ()
     soonest: bool = False
+    after: int = 0
 
 
 class FailureRow(Message, frozen=True):
@@ -872,6 +876,19 @@ class FoundMessages(Result, frozen=True, tag=55):
     ids: tuple[int, ...]
 
 
+@since(9)
+@declare(permission=writes("queue"), key="queue")
+class ResolveByCause(Operation, frozen=True, tag=56):
+    """Look at the next 1,000 dead letters with an id over `above`, and redrive or `discard` those
+    that have one of the `causes`. With `inverted`, it takes the others. Returns `Counted`."""
+
+    queue: str
+    causes: Annotated[tuple[str, ...], Meta(max_length=100)]
+    inverted: bool = False
+    discard: bool = False
+    above: int = 0
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -880,5 +897,5 @@ MESSAGES: tuple[type[Message], ...] = (
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
     GetActivity, Activity, ReportBusy, EndDelays, StoredRange, RecordLeases, RecordedLeases,
-    WatchQueues, Offers, Offered, DropDeadLetters, FindMessages, FoundMessages,
+    WatchQueues, Offers, Offered, DropDeadLetters, FindMessages, FoundMessages, ResolveByCause,
 )  # fmt: skip

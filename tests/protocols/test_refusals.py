@@ -117,6 +117,7 @@ FIELDS = {
     "client_endpoint": any_name, "peer_endpoint": any_name, "publish_endpoint": any_name,
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
     (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),
+    (queue.ResolveByCause, "causes"): one_of((), ("rejected",), ("refused", "lease expired")),
     (queue.Put, "rows"): several(any_row, 4),
     (queue.Settle, "rows"): several(any_settlement, 1),
     (queue.SettleNamed, "rows"): several(any_settlement, 1), "worker": any_name,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from time import monotonic
 from typing import Annotated, Literal, NamedTuple
@@ -21,7 +22,7 @@ from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.report import QueueReport, read_report
 from ....clients.queues.requests import OnFull
 from ....clients.queues.views import PeekedMessage
-from ....protocols.queue.admission import COUNT_MAX
+from ....protocols.queue.admission import COUNT_MAX, NAME_MAX
 from ....protocols.queue.messages import GetStats, QueueStats, QueueStatsList
 from ....protocols.users.rules import Rights
 from ..cluster import Cluster
@@ -59,18 +60,16 @@ class MessageQuery(Named):
     limit: Limit = 20
     full: bool = False
     retrying: bool = False
+    after: str | UnsetType = UNSET
 
 
 class PurgeQuery(Named):
     dead: bool = False
 
 
-class RedriveQuery(Named):
-    id: str | msgspec.UnsetType = msgspec.UNSET
-
-
-class DiscardQuery(Named):
-    id: str
+class DeadLetterQuery(Named):
+    id: str | UnsetType = UNSET
+    cause: Annotated[str, Meta(min_length=1, max_length=NAME_MAX)] | UnsetType = UNSET
 
 
 class SettingsBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -140,10 +139,12 @@ class MessageRow(msgspec.Struct):
 
 
 class MessagePage(msgspec.Struct):
-    """Only the first 1,000 messages, or 1 MiB, can be paged through."""
+    """`offset` and `more` cover only 1,000 messages, or 1 MiB. If further dead letters follow the
+    page, `next` is the `after` that lists them."""
 
     items: list[MessageRow]
     more: bool
+    next: str | UnsetType = UNSET
 
 
 class Reading(NamedTuple):
@@ -265,10 +266,14 @@ class QueueViews:
     async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
         """Peek at the next messages, the `dead` letters, or else those that are `retrying`."""
         queue, end = await self._existing(query), query.offset + query.limit
-        read = queue.retrying if query.retrying else queue.peek
-        found = await (queue.dead_letters if query.dead else read)(min(end + 1, PEEK_MAX))
-        page = [_message(one, query.full) for one in found[query.offset : end]]
-        return MessagePage(page, len(found) > end)
+        found = await _reader(queue, query)(min(end + 1, PEEK_MAX))
+        items = [_message(one, query.full) for one in found[query.offset : end]]
+        page = MessagePage(items, len(found) > end)
+        if query.dead and items:
+            with contextlib.suppress(Unsupported):
+                if page.more or await queue.dead_letters(1, after=items[-1].id):
+                    page.next = items[-1].id
+        return page
 
     @view("POST /api/queue/pause")
     async def pause(self, query: Named, request: Request) -> QueueStatsBody:
@@ -295,21 +300,26 @@ class QueueViews:
         return Affected(count)
 
     @view("POST /api/queue/redrive")
-    async def redrive(self, query: RedriveQuery, request: Request) -> Affected:
-        """Requeue the dead letters that `id` lists, separated by commas, or all."""
-        ids = _ids(query.id) if isinstance(query.id, str) else None
+    async def redrive(self, query: DeadLetterQuery, request: Request) -> Affected:
+        """Requeue the dead letters that `id` lists (separated by commas) or that have the `cause`,
+        or else all."""
+        ids, cause = _selection(query)
         queue = await self._existing(query, request)
-        if ids is None and self._cluster.is_keyed(request):
+        if ids is None and cause is None and self._cluster.is_keyed(request):
             count = await queue._redrive_oldest(math.inf)  # A repeat would count other letters.
         else:
-            count = await queue.redrive(ids)
+            count = await queue.redrive(ids, cause=cause)
         self._readings.expire()
         return Affected(count)
 
     @view("POST /api/queue/discard")
-    async def discard(self, query: DiscardQuery, request: Request) -> Affected:
-        """Delete the dead letters that `id` lists, separated by commas."""
-        count = await (await self._existing(query, request)).discard(_ids(query.id))
+    async def discard(self, query: DeadLetterQuery, request: Request) -> Affected:
+        """Delete the dead letters that `id` lists (separated by commas) or that have the
+        `cause`."""
+        ids, cause = _selection(query)
+        if ids is None and cause is None:
+            raise HttpError(400, "BadRequest", "give the query parameter `id` or `cause`")
+        count = await (await self._existing(query, request)).discard(ids, cause=cause)
         self._readings.expire()
         return Affected(count)
 
@@ -333,6 +343,28 @@ async def _stats_of(queue: AsyncQueue) -> QueueStats:
     if (stats := await queue._get_stats()) is None:
         raise HttpError(404, "NotFound", f"there is no queue {queue.name!r}; check the name")
     return stats
+
+
+def _reader(
+    queue: AsyncQueue, query: MessageQuery
+) -> Callable[[int], Awaitable[list[PeekedMessage]]]:
+    """The method that lists the messages which the query asks for."""
+    if isinstance(query.after, str):
+        if not query.dead:
+            raise HttpError(400, "BadRequest", "`after` continues dead letters; add `dead=true`")
+        return partial(queue.dead_letters, after=str(operation_number(query.after, "message id")))
+    if query.dead:
+        return queue.dead_letters
+    return queue.retrying if query.retrying else queue.peek
+
+
+def _selection(query: DeadLetterQuery) -> tuple[list[str] | None, str | None]:
+    """The query's ids and its cause, of which at most one is given."""
+    ids = _ids(query.id) if isinstance(query.id, str) else None
+    cause = query.cause if isinstance(query.cause, str) else None
+    if ids is not None and cause is not None:
+        raise HttpError(400, "BadRequest", "give either `id` or `cause`, not both")
+    return ids, cause
 
 
 def _ids(text: str) -> list[str]:

@@ -99,6 +99,9 @@ class Labels:
         for label in self._single:
             yield label, 1
 
+    def __contains__(self, label: str) -> bool:
+        return label in self._counts or self._single.get(label) is not None
+
     def count(self, label: str, change: int) -> None:
         if count := self._counts.pop(label, 0):
             self._ranking.remove(_rank(label, count))
@@ -149,6 +152,11 @@ class Causes:
 
     def get(self, message: int) -> Cause | None:
         return self.live.get(message) or self.dead.get(message)
+
+    def is_among(self, dead_letter: int, labels: Container[str]) -> bool:
+        """Whether the dead letter has a cause with one of these labels."""
+        cause = self.dead.get(dead_letter)
+        return cause is not None and cause.label in labels
 
     def set(self, message: int, cause: Cause) -> None:
         self.drop(message)

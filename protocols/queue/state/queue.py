@@ -55,6 +55,7 @@ from ..messages import (
     QueueSettings,
     QueueStats,
     Redrive,
+    ResolveByCause,
     Row,
     Settlement,
     Stored,
@@ -775,11 +776,29 @@ class Queue:
             above = store.dead_order.starting_at(redrive.above + 1)
             ids = [message for message, _ in islice(above, STEP)]
             following = next(above, None)
-        for message in ids:
-            record = store.dead[message]
-            store.take_dead(record)
-            store.put_waiting(Record(record.id, record.row, time_us))
+        self._requeue_dead(time_us, ids)
         return Counted(len(ids), following is not None, last=ids[-1] if ids else 0)
+
+    def resolve_by_cause(self, time_us: int, operation: ResolveByCause) -> Counted:
+        """Redrive or discard those of the next dead letters that the operation selects."""
+        causes = self.store.causes
+        above = self.store.dead_order.starting_at(operation.above + 1)
+        seen = [message for message, _ in islice(above, STEP)]
+        more = next(above, None) is not None
+        ids = [one for one in seen if causes.is_among(one, operation.causes) != operation.inverted]
+        if operation.discard:
+            self.discard(ids)
+        else:
+            self._requeue_dead(time_us, ids)
+        if not operation.inverted and not any(label in causes.labels for label in operation.causes):
+            more = False
+        return Counted(len(ids), more, last=seen[-1] if seen else 0)
+
+    def _requeue_dead(self, time_us: int, ids: Sequence[int]) -> None:
+        for message in ids:
+            record = self.store.dead[message]
+            self.store.take_dead(record)
+            self.store.put_waiting(Record(record.id, record.row, time_us))
 
     def drained(self) -> bool:
         """Nothing is ready, delayed or leased."""

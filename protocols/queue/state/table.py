@@ -62,6 +62,7 @@ from ..messages import (
     RecordLeases,
     Redrive,
     ReportBusy,
+    ResolveByCause,
     Row,
     Seal,
     Settle,
@@ -123,6 +124,7 @@ class QueueTable(StateMachine):
             Purge: self._purge,
             DeleteQueue: self._delete,
             Redrive: self._redrive,
+            ResolveByCause: self._resolve_by_cause,
             Lease: self._lease,
             Take: self._take,
             Expire: self._expire,
@@ -270,6 +272,13 @@ class QueueTable(StateMachine):
             return NO_QUEUE
         self.dirty[queue.name] = None
         return queue.redrive(moment.real_time_us, operation)
+
+    def _resolve_by_cause(self, moment: Moment, operation: ResolveByCause) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return queue.resolve_by_cause(moment.real_time_us, operation)
 
     def _lease(self, moment: Moment, operation: Lease) -> Result:
         queue = self.queues.get(operation.queue)
@@ -507,7 +516,7 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
         live = _delayed(queue.store, query.delayed)
     elif query.leases:
         live = _leased(queue.store, query.leases)
-    for record in islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX):
+    for record in islice(_dead(queue.store, query.after) if query.dead else live, PEEK_SCAN_MAX):
         if len(records) >= count:
             break
         if not queue.store.shared.is_unreadable(record.row):
@@ -604,8 +613,8 @@ def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[
             yield record
 
 
-def _dead(queue: Queue) -> Iterator[Record]:
-    return (queue.store.dead[message] for message, _ in queue.store.dead_order)
+def _dead(store: MessageStore, after: int) -> Iterator[Record]:
+    return (store.dead[message] for message, _ in store.dead_order.starting_at(after + 1))
 
 
 def _next(queue: Queue, moment: Moment) -> Iterator[Record]:

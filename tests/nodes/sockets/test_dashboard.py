@@ -174,6 +174,22 @@ def test_failures_stay_text_and_one_dead_letter_is_deleted(page, visit, client):
     assert [letter.id for letter in queue.dead_letters()] == ids[1:2]
 
 
+def test_dead_letters_continue_where_offsets_end(page, visit, client):
+    queue = client.queue("open/large")
+    ids = [queue.put(letter * 400_000) for letter in (b"a", b"b", b"c")]
+    for _ in ids:
+        queue.get(timeout=30).reject()
+    visit("queue", name=queue.name)
+    page.shows("bbbb")
+    assert "cccc" not in page.text()
+    page.control("Later dead letters").click()
+    page.shows("cccc")
+    assert "bbbb" not in page.text() and "Later dead letters" not in page.text()
+    page.control("Oldest dead letters").click()
+    page.shows("aaaa")
+    queue.delete()
+
+
 def test_an_older_cluster_says_what_is_missing(page, tmp_path):
     installation = Installation(tmp_path)
     installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 5")

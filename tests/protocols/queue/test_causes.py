@@ -8,6 +8,7 @@ import tracemalloc
 import pytest
 
 from coterie.protocols.common.scopes import scoped
+from coterie.protocols.queue.admission import CHECKS
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     NACK,
@@ -15,6 +16,7 @@ from coterie.protocols.queue.messages import (
     STALE,
     CauseCounts,
     CountCauses,
+    Counted,
     Declare,
     DeleteQueue,
     Discard,
@@ -23,6 +25,7 @@ from coterie.protocols.queue.messages import (
     Purge,
     QueueSettings,
     Redrive,
+    ResolveByCause,
     Settle,
     Settlement,
     SettleNamed,
@@ -141,6 +144,68 @@ def test_counting_and_discarding(partition):
     assert partition.apply(Discard("q", (held[-1].id, held[-1].id, live.id, 0))).count == 1
     assert partition.query(CountCauses("q")).counts[0] == ("rejected: too big", 9)
     assert partition.queue().store.count == 40
+
+
+def bury(partition, reasons):
+    """Reject a message for each reason, and return the ids."""
+    ids = []
+    for start in range(0, len(reasons), 500):
+        some = reasons[start : start + 500]
+        partition.put(*[b""] * len(some))
+        for held, reason in zip(partition.lease(len(some)), some, strict=True):
+            fail(partition, held, reason, REJECTED)
+            ids.append(held.id)
+    return ids
+
+
+@pytest.mark.parametrize("discard", [False, True])
+def test_a_selection_by_cause_works_in_steps_and_ends_with_its_last_letter(partition, discard):
+    partition.lease()
+    ids = bury(partition, ["a"] * 1_200 + ["b: " + "long" * 99, "a"] * 5 + ["a"] * 900)
+    partition.apply(partition.sealing())
+    twin = partition.twin()
+    for above, expected in [
+        (0, Counted(0, True, last=ids[999])),
+        (ids[999], Counted(5, last=ids[1_999])),
+    ]:
+        step = ResolveByCause("q", ("rejected: b",), discard=discard, above=above)
+        assert partition.apply(step) == twin.apply(step) == expected
+    assert partition.query(CountCauses("q")) == CauseCounts((("rejected: a", 2_105),), 0)
+    assert partition.queue().store.ready == (0 if discard else 5)
+    assert b"".join(partition.table.snapshot()) == b"".join(twin.table.snapshot())
+
+
+def test_only_an_inverted_selection_takes_a_letter_without_a_cause(partition):
+    partition.moment.cluster_version = 5
+    partition.settle("reject", *partition.lease())
+    partition.moment.cluster_version = 9
+    bury(partition, ["a", "b"])
+    assert partition.apply(ResolveByCause("q", ("", "rejected"))).count == 0
+    assert partition.apply(ResolveByCause("q", ("rejected: a",), inverted=True)).count == 2
+    assert partition.query(CountCauses("q")) == CauseCounts((("rejected: a", 1),), 0)
+
+
+def test_a_page_reads_no_dead_letter_before_its_cursor(partition, monkeypatch):
+    partition.lease()
+    ids = bury(partition, ["a"] * 2_000)
+    dead = partition.queue().store.dead
+    read = []
+    get = type(dead).get
+    with monkeypatch.context() as patch:
+        patch.setattr(type(dead), "get", lambda self, key: read.append(key) or get(self, key))
+        page = partition.peek(Peek("q", 3, dead=True, after=ids[1_500]))
+    assert [row.id for row in page.messages] == ids[1_501:1_504]
+    assert min(read) == ids[1_501] and len(read) < 30
+
+
+def test_cursors_and_selections_need_version_9_and_are_checked():
+    for request in (Peek("q", dead=True, after=1), ResolveByCause("q", ("a",))):
+        assert unsupported("queue", request, {CLUSTER: 8})
+        assert not unsupported("queue", request, {CLUSTER: 9})
+        assert CHECKS[type(request)](request) is None
+    assert not unsupported("queue", Peek("q", dead=True), {CLUSTER: 1})
+    bad = Peek("q", after=-1), ResolveByCause("q", ("a" * 256,)), ResolveByCause("q", (), above=-1)
+    assert all(CHECKS[type(request)](request) for request in bad)
 
 
 def test_the_estimate_covers_the_memory_of_causes(partition):

@@ -37,7 +37,7 @@ class QueueOperator:
                 return
             last = self._random.choice((self._discard_dead_letters, self._mislay_file))
             queue = self._random.choice(self._queues)
-            for action in (self._read_failures, self._end_delays, last):
+            for action in (self._read_failures, self._continue_listing, self._end_delays, last):
                 self._process.spawn(self._process.attempt(action(queue)))
 
     async def _read_failures(self, queue: AsyncQueue) -> None:
@@ -50,6 +50,14 @@ class QueueOperator:
             if named != message.id and not may_be_lost:
                 raise Violation(f"{queue.name}: message {message.id} has another's failure, {last}")
         await queue.dead_causes()
+
+    async def _continue_listing(self, queue: AsyncQueue) -> None:
+        if not any(state.store.dead for state in self._checker.current(queue.name)):
+            return
+        for first in await queue.dead_letters(1):
+            ids = [int(one.id) for one in (first, *await queue.dead_letters(10, after=first.id))]
+            if ids != sorted(set(ids)):
+                raise Violation(f"{queue.name}: the dead letters {ids} are out of order")
 
     async def _end_delays(self, queue: AsyncQueue) -> None:
         """As the Celery adapter does."""
@@ -66,7 +74,9 @@ class QueueOperator:
         if settings.max_deliveries < QueueSettings().max_deliveries:
             return
         self._checker.discarding.add(queue.name)
-        if self._process.chance(0.33):
+        if self._process.chance(0.25):
+            await queue.discard(cause=self._random.choice([*await queue.dead_causes(), "other"]))
+        elif self._process.chance(0.33):
             await queue.discard([message.id for message in await queue.dead_letters()][::2])
         elif self._process.chance(0.5):
             await queue.purge(dead=True)

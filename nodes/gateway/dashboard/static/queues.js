@@ -4,6 +4,7 @@ import { call, mayWriteQueue } from "./api.js";
 import { evidence, verdict } from "./diagnosis.js";
 import { h } from "./dom.js";
 import { bytes, duration, escaped, number, plural } from "./format.js";
+import { changed } from "./route.js";
 import * as ui from "./widgets.js";
 
 const PREVIEW_BYTES = 2048;
@@ -70,9 +71,16 @@ export async function queues(parameters) {
 const peek = (query) =>
   call("api/queue/messages", query).catch(({ message }) => ({ items: [], error: message }));
 
-export async function queue({ name = "", offset = 0, dead_offset = 0, retry_offset = 0 }, user) {
+/** A link to the dead letters after an id, or to the first ones. Offsets reach only 1,000. */
+const deadLink = (label, after) =>
+  h("p", h("a", { href: changed({ dead_after: after, dead_offset: 0 }) }, label));
+
+export async function queue(
+  { name = "", offset = 0, dead_offset = 0, dead_after, retry_offset = 0 }, user,
+) {
   const nextQuery = { name, offset, limit: 10 };
   const deadQuery = { ...nextQuery, offset: dead_offset, dead: true };
+  if (dead_after) deadQuery.after = dead_after;
   const retryQuery = { ...nextQuery, offset: retry_offset, retrying: true };
   const [stats, report] = await Promise.all(
     ["api/queue", "api/queue/why"].map((path) => call(path, { name })));
@@ -106,7 +114,9 @@ export async function queue({ name = "", offset = 0, dead_offset = 0, retry_offs
       ui.table(MESSAGES, retried.items, retried.error ?? "This page is past the end."),
       ui.pager(retryQuery, retried.more, null, "retry_offset")),
     ui.card("Dead letters", ui.table(deadColumns, dead.items, dead.error ?? "No dead letters."),
-      ui.pager(deadQuery, dead.more, null, "dead_offset")),
+      ui.pager(deadQuery, dead.more, null, "dead_offset"),
+      Boolean(dead.next) && !dead.more && deadLink("Later dead letters", dead.next),
+      Boolean(dead_after) && deadLink("Oldest dead letters", "")),
     ui.card("Next messages", ui.table(MESSAGES, next.items, next.error ?? noNext),
       ui.pager(nextQuery, next.more)),
   ];
