@@ -58,6 +58,7 @@ def compare(
 
     Starts whichever of redis-server, etcd, nats-server and rabbitmq-server is on PATH, on loopback.
     Their clients come with the 'compare' extra. Progress goes to standard error.
+    If a workload fails, the command reports the others and exits 1.
     """
     if report is not None and not os.access(f"{report.parent}/.", os.W_OK):
         raise click.BadParameter(f"cannot write in {report.parent}", param_hint="--report")
@@ -71,7 +72,7 @@ def compare(
             click.echo(f"starting {name}", err=True)
             with explained(f"{name} did not start"):
                 runner.run(system.start())
-        rows = measure(runner, systems, list(dict.fromkeys(names)), seconds, pairs)
+        rows, failures = measure(runner, systems, list(dict.fromkeys(names)), seconds, pairs)
     machine = (
         f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, "
         f"Python {platform.python_version()}"
@@ -79,7 +80,7 @@ def compare(
     about = {
         name: {"version": s.version, "durability": s.durability} for name, s in systems.items()
     }
-    result = Comparison(machine, seconds, pairs, about, skipped, rows)
+    result = Comparison(machine, seconds, pairs, about, skipped, rows, failures)
     if as_json:
         click.echo(msgspec.json.encode(result))
     else:
@@ -87,6 +88,8 @@ def compare(
     if report is not None:
         with explained("the report was not written"):
             report.write_text(html(result), encoding="utf-8")
+    if failures:
+        raise Failed(f"no result for {', '.join(failures)}; repeat one with --only")
 
 
 def can_run(workload: str, required: bool) -> bool:
@@ -135,7 +138,8 @@ def measure(
     workloads: Sequence[str],
     seconds: float,
     pairs: int,
-) -> dict[str, Row]:
+) -> tuple[dict[str, Row], dict[str, str]]:
+    """Return the rows of the workloads that ran, and why each of the others failed."""
     steps = itertools.count(1)
 
     def once(workload: str, name: str) -> list[float]:
@@ -151,13 +155,19 @@ def measure(
         click.echo(f"{step} {workload}: {latest} {WORKLOADS[workload].unit}", err=True)
 
     rows = {}
+    failures = {}
     for workload in workloads:
         names = [name for name in (OURS, *WORKLOADS[workload].rivals) if name in systems]
         variants = {name: partial(once, workload, name) for name in names}
-        runs = in_turns(variants, pairs, partial(progress, workload))
+        try:
+            runs = in_turns(variants, pairs, partial(progress, workload))
+        except click.ClickException as error:
+            failures[workload] = error.message
+            click.echo(error.message, err=True)
+            continue
         for place, row in enumerate((workload, *WORKLOADS[workload].more)):
             rows[row] = summarize(row, {name: [run[place] for run in runs[name]] for name in runs})
-    return rows
+    return rows, failures
 
 
 @contextlib.contextmanager

@@ -38,13 +38,16 @@ class Row(msgspec.Struct):
     ratios: dict[str, float]
 
 
-class Comparison(msgspec.Struct):
+class Comparison(msgspec.Struct, omit_defaults=True):
+    """`failures` has the error of each workload that has no row."""
+
     machine: str
     seconds: float
     pairs: int
     systems: dict[str, dict[str, str]]
     skipped: dict[str, str]
     workloads: dict[str, Row]
+    failures: dict[str, str] = {}
 
 
 def summarize(workload: str, runs: dict[str, list[float]]) -> Row:
@@ -112,4 +115,5 @@ def _notes(result: Comparison) -> list[str]:
         notes.append(f"The backlog has {BACKLOG_PER_SECOND * result.seconds:,.0f} messages.")
     for name, system in result.systems.items():
         notes.append(f"{name} {system['version']}".strip() + f": {system['durability']}")
-    return notes + [f"{name} was skipped: {reason}" for name, reason in result.skipped.items()]
+    notes += [f"{name} was skipped: {reason}" for name, reason in result.skipped.items()]
+    return [*notes, *result.failures.values()]

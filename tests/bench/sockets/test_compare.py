@@ -71,6 +71,25 @@ def test_a_server_that_exits_is_reported_with_its_output(tmp_path, monkeypatch):
         asyncio.run(command.load("redis")(stack).start())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("others", [["lock_tasks"], []])
+def test_a_workload_that_fails_leaves_the_others_their_results(others, tmp_path, monkeypatch):
+    def fail(system, seconds):
+        raise ModuleNotFoundError("No module named 'packaging'")
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setitem(WORKLOADS, "get", WORKLOADS["get"]._replace(measure=fail))
+    page = tmp_path / "report.html"
+    arguments = [f"--only={name}" for name in ("get", *others)]
+    arguments += ["--seconds=0.1", "--pairs=1", "--json", f"--report={page}"]
+    run = CliRunner().invoke(command.compare, arguments)
+    assert run.exit_code == 1 and "no result for get" in run.stderr
+    found = json.loads(run.stdout)
+    assert list(found["workloads"]) == others
+    assert found["failures"] == {"get": "get failed on coterie: No module named 'packaging'"}
+    assert "get failed on coterie" in page.read_text()
+
+
 def test_ratios_are_medians_of_pairs(capsys):
     row = report.summarize("get", {"coterie": [10, 20, 90], "redis": [100, 40, 300]})
     assert (row.medians, row.ratios) == ({"coterie": 20, "redis": 100}, {"redis": 0.3})
