@@ -5,6 +5,9 @@ the cluster whether it still holds the lock. Its write overwrites nothing newer,
 its session can. If the release shows that the lock ended earlier, as by `force_release`, the caller
 deletes the result.
 
+Sharing a key. Calls whose arguments differ only in their cached properties have one key. A new
+result joins the stored ones and expires with them, so that none outlives its ttl.
+
 Waiting. Callers queue for the lock, and would take turns at a function that stores nothing. So a
 holder that finishes without a result for them *dismisses* them: it leaves a notice for each in the
 cache. A failure may be transient, so the first one only marks the waiters' attempts as retries.
@@ -30,7 +33,16 @@ from ...protocols.plugin import Failure
 from ..codecs import Encoder
 from ..core.cache.plugin import node_read
 from ..core.records import Call
-from ..errors import CoterieError, Full, Indeterminate, LockLost, TooLarge, Unavailable, expect
+from ..errors import (
+    CoterieError,
+    Full,
+    Indeterminate,
+    LockLost,
+    TooLarge,
+    Unavailable,
+    Unsupported,
+    expect,
+)
 from ..locks.grant import Grant
 from ..locks.lock import AsyncLock
 from ..runtime.channel import Channel
@@ -59,6 +71,7 @@ class Store(Protocol):
 
     async def get(self, key: str, default: Any) -> Any: ...
     async def get_many(self, keys: list[str]) -> dict[str, Any]: ...
+    async def ttl(self, key: str) -> float | None: ...
     async def delete_many(self, keys: list[str]) -> int: ...
     async def _write(self, operation: Any, kind: type[T], expires_at: float | None = None) -> T: ...
     async def _write_all(self, operations: list[Any]) -> list[Any]: ...
@@ -204,7 +217,7 @@ class Attempts:
             data, extended, copy = self._format.encode(result, name)
             self._expect(MARKS[extended])
             self._has_computed = True
-            waiters = await self._store(name + MARKS[extended], lock, data)
+            waiters = await self._store(name, extended, lock, data)
         except Exception as error:  # a custom codec may raise anything
             reraise_if_from_signal(error)
             if not isinstance(error, Unavailable | Indeterminate):  # or it costs another timeout
@@ -215,16 +228,21 @@ class Attempts:
         await self._notify(taking_turns(waiters))
         return copy
 
-    async def _store(self, key: str, lock: AttemptLock, data: bytes) -> list[Waiter]:
+    async def _store(
+        self, name: str, extended: bool, lock: AttemptLock, data: bytes
+    ) -> list[Waiter]:
         """Write a result, and return the lock's waiters. Raises `LockLost`."""
+        key = name + MARKS[extended]
         grant, undo = lock._current(), self._cache._write_call(mesi.Delete(self._cache.name, key))
         written = mesi.Written(done=False, version=0)
-        while not written.done:  # repeats to replace an entry that this process cannot decode
+        while not written.done:  # repeats to join an entry, or to replace it
+            cas = mesi.Cas(self._cache.name, key, data, written.version, self._ttl_us)
+            if extended and written.version:
+                cas = await self._joining(cas)
             waiters = await self._waiters(grant)
             # After a timeout the caller releases the lock, so the write must expire by then too.
             driver = self.channel.driver
             expires_at = min(grant._session.lost_at, driver.now() + driver.settings.timeout)
-            cas = mesi.Cas(self._cache.name, key, data, written.version, self._ttl_us)
             try:
                 written = await self._cache._write(cas, mesi.Written, expires_at)
                 lock.undo, lock.has_waiters = undo if written.done else None, bool(waiters)
@@ -239,6 +257,23 @@ class Attempts:
                         await self.channel.request(undo)
                 raise
         return waiters
+
+    async def _joining(self, cas: mesi.Cas) -> mesi.Cas:
+        """Change a write so that it keeps the entry's results for other cached properties."""
+        [read] = await request_all(self.channel, [node_read(cas.cache, cas.key, False)])
+        entry = expect(read, mesi.Entry)
+        combined = self._format.combine(cas.value, entry.value) if entry.version else None
+        if combined is None:
+            return cas
+        try:
+            left_s = await self._cache.ttl(cas.key)
+        except (KeyError, Unsupported):
+            return cas
+        ttl_us = cas.ttl_us
+        if left_s is not None:
+            left_us = max(1, int(left_s * 1e6))
+            ttl_us = min(left_us, ttl_us or left_us)
+        return mesi.Cas(cas.cache, cas.key, combined, entry.version, ttl_us)
 
     async def _waiters(self, grant: Grant) -> list[Waiter]:
         """Ask the cluster who waits for a grant's lock. Raises `LockLost`."""

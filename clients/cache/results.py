@@ -43,6 +43,11 @@ from .introspection import (
 from .names import DEFINITIONS_MAX, class_name, holds_objects, warn_once
 
 _UNGUARDED = "a result of %s cannot record its cached properties; if they can differ, pass key="
+RESULTS_MAX = 4
+"""Different results under one key. Each hit reads them all."""
+DIGESTS_MAX = 32
+"""Of one result."""
+
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
 """The supported `defaultdict` factories. Positions are stored: append only."""
@@ -51,11 +56,37 @@ _Conversion = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
 class _Guarded(NamedTuple):
-    """A stored result, for arguments whose cached properties have one of these digests."""
+    """A stored result, for arguments whose cached properties have one of these digests.
 
-    digests: list[str]
+    The key's further results follow the digests, the latest first. Release 0.7 passes over them
+    there, whereas it could not decode a fourth field.
+    """
+
+    digests: list[Any]
     data: bytes
     extended: bool
+
+    def results(self) -> list[_Guarded]:
+        """This result and the further ones, each with only its own digests."""
+        own = self._replace(digests=[one for one in self.digests if type(one) is str])
+        return [own, *(one for one in self.digests if type(one) is _Guarded)]
+
+
+def _combined(new: _Guarded, stored: list[_Guarded]) -> list[_Guarded]:
+    """The results that a key keeps once `new` is added, or none if it replaces them all.
+
+    The first stays first, because it may be that of a 0.7 process, which reads no other.
+    """
+    kept = []
+    for old in stored:
+        digests = [digest for digest in old.digests if digest not in new.digests]
+        if digests:
+            kept.append(old._replace(digests=digests))
+    for place, old in enumerate(kept):
+        if (old.data, old.extended) == (new.data, new.extended):
+            kept[place] = old._replace(digests=[*new.digests, *old.digests][:DIGESTS_MAX])
+            return kept
+    return [kept[0], new, *kept[1:]][:RESULTS_MAX] if kept else []
 
 
 class _Frozen(tuple[Any]):
@@ -129,9 +160,12 @@ class ResultFormat:
             if filled and self._can_guard:
                 raise LookupError(filled)
             return found
-        if call and filled not in found.digests:
-            raise LookupError(filled)
-        return self._loaded(found.data, found.extended)
+        if not call or filled in found.digests:
+            return self._loaded(found.data, found.extended)
+        for further in found.results():
+            if filled in further.digests:
+                return self._loaded(further.data, further.extended)
+        raise LookupError(filled)
 
     def _decoded(self, value: Any, extended: bool) -> Any:
         if self._encoder.loads is None:
@@ -142,15 +176,36 @@ class ResultFormat:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
         data, extended, copy = self._encoded(result)
         if call and any(digests := call.digests()):
-            packed, _ = self._codec.dumps(guarded := _Guarded(digests, data, extended))
             try:
-                value = packed if self._encoder.loads is None else b64encode(packed).decode()
-                return _verified(guarded, self._stored(value, True))[0], True, copy
+                return self._packed(_Guarded(digests, data, extended)), True, copy
             except Exception as error:  # The codec takes no text, or the result is too large now.
                 reraise_if_from_signal(error)
                 self._can_guard &= isinstance(error, TooLarge)
                 warn_once(_UNGUARDED, call.partition("(")[0])
         return data, extended, copy
+
+    def combine(self, data: bytes, stored: bytes) -> bytes | None:
+        """Add a new extended result to those that are stored for other cached properties.
+
+        Return None if it is to replace them: they are for the same, unreadable, or too large.
+        """
+        try:
+            if results := _combined(self._results(data)[0], self._results(stored)):
+                first, *further = results
+                return self._packed(first._replace(digests=[*first.digests, *further]))
+        except Exception as error:  # a custom codec may raise anything
+            reraise_if_from_signal(error)
+        return None
+
+    def _results(self, data: bytes) -> list[_Guarded]:
+        """Those of an extended entry. One without digests is for arguments with nothing filled."""
+        found = self._loaded(data, True)
+        return found.results() if type(found) is _Guarded else [_Guarded([""], data, True)]
+
+    def _packed(self, guarded: _Guarded) -> bytes:
+        packed, _ = self._codec.dumps(guarded)
+        value = packed if self._encoder.loads is None else b64encode(packed).decode()
+        return _verified(guarded, self._stored(value, True))[0]
 
     def _encoded(self, result: Any) -> tuple[bytes, bool, Any]:
         if self._encoder.loads is None:

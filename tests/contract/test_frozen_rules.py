@@ -216,6 +216,71 @@ def test_a_cached_property_selects_the_result(client, name, shop, codec, first, 
     assert total.invalidate(cart(shop, [99])) and not list(client.cache(name).keys())
 
 
+@pytest.mark.parametrize("codec", [None, "json", pickle])
+@pytest.mark.parametrize("form", [int, Decimal], ids=["plain", "extended"])
+@pytest.mark.parametrize("reads", [True, False])
+def test_callers_with_other_properties_keep_their_results(client, name, shop, codec, form, reads):
+    @client.cache(name, codec=codec, near=10).memoize(ttl=600, key=lambda one: one)
+    def total(one):
+        shop.calls.append(one)
+        return form(sum((one if reads else copy.copy(one)).prices))
+
+    for order in ([None, [7], [8], [9]], [[7], [8], None, [9]]):
+        shop.calls.clear()
+        for prices in order * 3:
+            found = total(cart(shop, prices))
+            assert (type(found), found) == (form, sum(prices or [1]))
+        assert len(shop.calls) == 4
+        assert total.invalidate(cart(shop, None)) and not list(client.cache(name).keys())
+
+
+def test_equal_results_are_stored_once(client, name, shop):
+    @client.cache(name).memoize(key=lambda one: one)
+    def page(one):
+        shop.calls.append(one)
+        return b"x" * 800_000
+
+    for price in [*range(8)] * 2:
+        assert len(page(cart(shop, [price]))) == 800_000
+    assert len(shop.calls) == 8
+
+
+@pytest.mark.parametrize("size", [1_000, 600_000])
+def test_a_key_does_not_grow_with_the_values_of_a_property(client, name, shop, size):
+    cache = client.cache(name)
+
+    @cache.memoize(key=lambda one: one)
+    def page(one):
+        shop.calls.append(one)
+        return bytes(one.prices) * size
+
+    for price in range(10):
+        assert page(cart(shop, [price])) == page(cart(shop, [price])) == bytes([price]) * size
+    assert len(shop.calls) == 10
+    assert [len(cache[key]) < 5 * size for key in cache.keys()] == [True]  # noqa: SIM118
+
+
+def test_a_key_does_not_grow_with_the_values_that_give_one_result(client, name, shop):
+    cache = client.cache(name)
+    total = cache.memoize()(shop.total)
+    sizes = []
+    for price in range(50):
+        assert total(cart(shop, [price, -price])) == 0
+        sizes += [len(value) for value in cache.get_many(list(cache.keys())).values()]
+    assert sizes[0] < sizes[-10] == sizes[-1]
+
+
+def test_a_new_result_prolongs_no_other(client, name, shop):
+    cache = client.cache(name)
+    cache.memoize(ttl=600)(shop.total)(cart(shop, [7]))
+    [key] = cache.keys()
+    for price, ttl, expected in [(8, 6_000, 600), (9, None, 600), (10, 100, 100)]:
+        assert cache.memoize(ttl=ttl)(shop.total)(cart(shop, [price])) == price
+        assert expected - 60 < cache.ttl(key) < expected + 30
+    assert cache.memoize()(shop.total)(cart(shop, [7])) == 7
+    assert len(shop.calls) == 4
+
+
 def test_one_large_result_leaves_the_others_checked(client, name, shop):
     @client.cache(name, codec="json").memoize(key=lambda one, size: (one, size))
     def padded(one, size):
