@@ -122,7 +122,9 @@ PARTS = {
     "manual": Part("project/", "README.md docs/*.md"),
     # What is built on the client.
     "celery": Part(covers="clients/contrib/celery/ .ci/celery"),
-    "kombu": Part("clients/contrib/celery/", "clients/contrib/celery/ */selecting/"),
+    "kombu": Part(
+        "clients/contrib/celery/ contract/test_celery", "clients/contrib/celery/ */selecting/"
+    ),
     "dramatiq": Part(covers="clients/contrib/dramatiq/ clients/contrib/workers/ .ci/dramatiq"),
     "taskiq": Part(covers="clients/contrib/taskiq/ clients/contrib/workers/ .ci/taskiq"),
     "django": Part(
@@ -150,7 +152,7 @@ PARTS = {
         "*cache *memoize *litmus *dirty_lines *default_seeds *eviction", "*cache protocols/mesi/"
     ),
     "queues": Part(
-        "*queue *acks *workers *selectors *direct_starts",
+        "*queue *acks *workers *selectors *direct_starts *dead_letters",
         "clients/*queue nodes/*queue_ nodes/*queues protocols/queue/",
     ),
     "locks": Part("*_lock *holders", "*/lock protocols/coordination/ protocols/session/"),
@@ -180,8 +182,10 @@ PARTS = {
         nodes/descriptors.py nodes/server/bulk_output.py nodes/server/fair_queue.py""",
     ),
     "commands": Part(
-        "*commands *views *local_cluster *slow_start *typed_input *macos nodes/monitoring/",
-        "__main__.py */cli/ */config/ nodes/admin/ nodes/demo/ nodes/local/ nodes/monitoring/",
+        """*commands *views *local_cluster *slow_start *typed_input *macos *surroundings
+        nodes/monitoring/""",
+        """__main__.py */cli/ */config/ nodes/admin/ nodes/demo/ nodes/hangups.py nodes/local/
+        nodes/monitoring/""",
     ),
     "runtime": Part(
         "*switches *signal_errors *process *child_exit *forks *servers *direct",

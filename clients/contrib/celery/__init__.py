@@ -65,6 +65,12 @@ def _enable_eta_commands(sender: Any, **_: object) -> None:
     scheduled.install()
 
 
+def _enable_own_queues(sender: Any, **_: object) -> None:
+    from .broker import own_queues
+
+    own_queues.install(sender.app)
+
+
 def _enable_batching(sender: Any, **_: object) -> None:
     """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
     from .broker.fetcher import Fetcher
@@ -76,6 +82,7 @@ worker_init.connect(_enable_worker_sync)
 worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)
 worker_init.connect(_enable_eta_commands)
+worker_init.connect(_enable_own_queues)
 worker_process_init.connect(_enable_recovery_in_pool)
 
 

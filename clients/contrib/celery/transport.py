@@ -33,6 +33,7 @@ from .broker.arguments import QueueArguments
 from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
+from .broker.own_queues import is_known_only_by_name
 from .broker.retry_guard import RetryGuard
 from .broker.unacked import Held, Unacked
 from .broker.unprefixed import MARK, Adoption, Mover
@@ -384,7 +385,8 @@ class Channel(virtual.Channel):
         if in_worker() and queue in self._auto_delete:
             self._topology.keep(queue, False)
         if (named := self._named.pop(queue, None)) is not None:
-            self._topology.keep(queue, "expires" not in named)
+            if not is_known_only_by_name(queue):
+                self._topology.keep(queue, "expires" not in named)
             arguments = leftovers.in_force(declared, settings)
             leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
 

@@ -14,7 +14,7 @@ from kombu import Connection, Exchange, Queue
 from coterie.clients.cache.cache import Cache
 from coterie.clients.contrib.celery import transport
 from coterie.clients.contrib.celery.__main__ import main
-from coterie.clients.contrib.celery.broker import leftovers
+from coterie.clients.contrib.celery.broker import leftovers, own_queues
 from coterie.clients.contrib.celery.routing import catalog, owners, tables, topology
 from coterie.clients.queues.queue import Queue as StoredQueue
 
@@ -306,6 +306,19 @@ def test_a_queue_that_a_worker_made_permanent_outlasts_its_restart(connection, v
     with connection.clone() as rolled_back, rolled_back.Consumer([Queue("q", auto_delete=True)]):
         pass
     assert not view.bindings("x") and not view._catalog.is_kept("q")
+
+
+@pytest.mark.parametrize(
+    ("queue", "is_kept"), [("celery", True), ("of a custom consumer", True), ("named", False)]
+)
+def test_a_made_up_declaration_keeps_no_queue(connection, view, monkeypatch, queue, is_kept):
+    app = Celery(set_as_current=False)
+    app.amqp.queues.select(["celery", "named"])
+    monkeypatch.setattr(own_queues, "_app", app)
+    Queue(queue, expires=600)(connection).declare()
+    monkeypatch.setattr(transport, "in_worker", lambda: True)
+    with connection.clone() as worker, worker.Consumer([Queue(queue)]):
+        assert view._catalog.is_kept(queue) == is_kept
 
 
 def test_a_consumer_that_has_just_finished_a_message_deletes_its_queue(connection, view):
