@@ -62,6 +62,8 @@ class StallAlarm:
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Postpone the alarms for as long as the loop runs. Call it once the node has loaded."""
+        if not self._is_watching:  # An alarm during the interpreter's exit would kill the process.
+            return
         self._is_serving = True
         self._postpone()
         loop.call_later(until_next_period(loop, PERIOD_S), self.watch, loop)

@@ -39,7 +39,7 @@ TRANSITIONS = (
         Event.FAILED.value,
         [READING],
         "The code raises, its results differ from the other replicas' or from the logged ones, or"
-        " its `snapshot` fails while the journal is full",
+        " its `snapshot` has kept failing while the journal filled up",
     ),
     Transition([READING], Event.READ.value, [STOPPED], "The whole journal is in memory"),
     Transition(
