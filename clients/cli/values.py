@@ -11,19 +11,20 @@ import click
 from ..config import parsing
 
 
-class Seconds(click.FloatRange):
+class Seconds(click.types.FloatParamType):
     """A number of seconds, or a duration with a unit."""
 
     name = "duration"
 
+    def __init__(self, least: float | None = None, most: float | None = None) -> None:
+        # As a subclass of FloatRange, one without limits would show an empty range in the help.
+        self._range = click.FloatRange(least, most)
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
-            return super().convert(parsing.duration(str(value)), param, ctx)
+            return self._range.convert(parsing.duration(str(value)), param, ctx)
         except ValueError as error:
             self.fail(f"{value!r} {error}", param, ctx)
-
-    def _describe_range(self) -> str:
-        return "" if self.min is None else super()._describe_range()
 
 
 class Count(click.IntRange):

@@ -1,7 +1,10 @@
 """Writes a response whose whole body is known.
 
-`web.Response` builds, checks and serializes its headers anew each time, which costs as much as a
+`web.Response` completes, checks and serializes its headers anew each time, which costs as much as a
 lock's handler. Most of our responses differ only in their length, so they share the rest.
+
+A `Reply` is also a complete `web.Response`. An aiohttp that sent it without our `prepare` would
+send the same, more slowly.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ _WITHOUT_BODY = (204, 304)
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 
-class Reply(web.StreamResponse):
+class Reply(web.Response):
     """`prepare` writes all of it, and tells `confirm` whether that succeeded. aiohttp calls
     `prepare` as soon as the handler returns."""
 
@@ -46,22 +49,27 @@ class Reply(web.StreamResponse):
         headers: Mapping[str, str],
         confirm: Callable[[bool], None] | None = None,
     ) -> None:
-        super().__init__(status=status)
+        fields = {**HEADERS, **headers} if headers else HEADERS
+        super().__init__(body=body, status=status, headers=fields)
         self._content = body
-        self._fields = _serialize({**HEADERS, **headers}) if headers else _COMMON_FIELDS
+        self._fields = _serialize(fields) if headers else _COMMON_FIELDS
         self._confirm = confirm
         self._stays_open = True
+        self._is_ours = False
+        """Whether our `prepare` has run."""
 
     @property
-    def keep_alive(self) -> bool:
-        return self._stays_open
+    def keep_alive(self) -> bool | None:
+        return self._stays_open if self._is_ours else super().keep_alive
 
     def force_close(self) -> None:
+        super().force_close()
         self._stays_open = False
 
     async def prepare(self, request: web.BaseRequest) -> None:
+        self._is_ours = True
+        self.body = None
         transport, written = request.transport, False
-        confirm, self._confirm = self._confirm, None  # An idle connection keeps its last response.
         self._stays_open = self._stays_open and request.keep_alive
         try:
             if transport is None or transport.is_closing():
@@ -73,18 +81,31 @@ class Reply(web.StreamResponse):
                 connection = request.protocol
                 assert isinstance(connection, Connection)
                 try:
-                    async with asyncio.timeout(DELIVERY_S if confirm else None):
+                    async with asyncio.timeout(DELIVERY_S if self._confirm else None):
                         await connection.send(data)
                 except TimeoutError:
                     transport.abort()
                     raise ConnectionResetError("the client does not read") from None
             written = not transport.is_closing()
         finally:
-            if confirm is not None:
-                confirm(written)
+            self._report(written)
 
     async def write_eof(self, data: bytes = b"") -> None:
-        """Nothing is left to write."""
+        """Does nothing after our `prepare`."""
+        if self._is_ours:
+            return
+        written = False
+        try:
+            await super().write_eof(data)
+            written = True
+        finally:
+            self._report(written)
+
+    def _report(self, written: bool) -> None:
+        confirm = self._confirm
+        self._confirm = None  # An idle connection keeps its last response.
+        if confirm is not None:
+            confirm(written)
 
     def _encode(self, request: web.BaseRequest) -> bytes:
         status, body, self._content = self.status, self._content, b""

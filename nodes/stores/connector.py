@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Iterable
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -99,7 +98,7 @@ class Connector:
                 if any(h and not client.get_node(h.decode(), port) for h, port, *_ in primaries):
                     await self.discard(client)
             except ConnectionRefusal:
-                raise  # The client of redis-py 6.0 reports only that no node is reachable.
+                raise  # `RedisCluster` takes no `handshake`, so its own errors lack the reply.
             except ERRORS:
                 pass
 
@@ -175,11 +174,6 @@ async def _open_cluster(servers: list[_Server]) -> RedisCluster:
         cluster = RedisCluster.from_url(url, **_options())
     except TypeError as error:
         raise NotConnected(f"a URL option does not apply to Redis Cluster: {error}") from None
-    # `RedisCluster` does not take this option, and has already copied its own to the first node.
-    with contextlib.suppress(AttributeError):  # It only improves error messages.
-        cluster.connection_kwargs["redis_connect_func"] = handshake
-        for node in cluster.nodes_manager.startup_nodes.values():
-            node.connection_kwargs["redis_connect_func"] = handshake
     return await cluster.initialize()
 
 

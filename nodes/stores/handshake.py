@@ -7,9 +7,11 @@ redis-py loses that reply: its first commands provoke a reset, and it ignores th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 
 from redis import exceptions
+from redis.asyncio.connection import SSLConnection, UnixDomainSocketConnection
 
 REFUSAL_S = 0.5
 """How long to wait for the reply. A server that accepts the connection sends nothing."""
@@ -29,17 +31,22 @@ async def handshake(connection: Any) -> None:
         reply = await _unsolicited_reply(connection)
         if reply.startswith(b"-"):
             raise ConnectionRefusal(reply[1:].decode(errors="replace").strip()) from error
-        raise
+        hint = "Redis closes a new connection in protected mode, and at maxclients"
+        raise exceptions.ConnectionError(f"{str(error).rstrip('.')}. {hint}") from error
 
 
 async def _unsolicited_reply(connection: Any) -> bytes:
-    """Connect again and only read. redis-py has no public call for that."""
+    """Connect again and only read. That would need the client's certificates with TLS."""
+    if isinstance(connection, SSLConnection):
+        return b""
+    await connection.disconnect(nowait=True)  # or else it might take the last free place
     try:
         async with asyncio.timeout(REFUSAL_S):
-            await connection.disconnect(nowait=True)
-            await connection._connect()
-            return bytes(await connection._reader.readline())
-    except (OSError, ValueError, AttributeError):  # or too long a line, or another redis-py
+            if isinstance(connection, UnixDomainSocketConnection):
+                reader, writer = await asyncio.open_unix_connection(connection.path)
+            else:
+                reader, writer = await asyncio.open_connection(connection.host, connection.port)
+            with contextlib.closing(writer):
+                return await reader.readline()
+    except (OSError, ValueError):  # The second is for too long a line.
         return b""
-    finally:
-        await connection.disconnect(nowait=True)

@@ -22,6 +22,7 @@ from redis.exceptions import (
     MasterDownError,
     NoScriptError,
     ReadOnlyError,
+    RedisClusterException,
     ResponseError,
 )
 
@@ -335,11 +336,11 @@ class RedisStore:
             if isinstance(error, ReadOnlyError | MasterDownError) or "MASTERDOWN" in str(error):
                 await self._connector.discard(client)  # A demoted primary keeps its connections.
             raise
-        except AttributeError as error:
-            # redis-py 8.2 cannot follow an ASK to a new server that owns no slot yet.
-            if isinstance(client, RedisCluster) and "'NoneType'" in str(error):
-                raise ClusterError(error) from error
-            raise
+        except Exception as error:
+            if isinstance(error, ERRORS) or not isinstance(client, RedisCluster):
+                raise
+            cause = f"redis-py has raised {type(error).__name__}, as it may while a slot is moving"
+            raise RedisClusterException(cause) from error
 
 
 class _Script:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
+import ssl
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
-from redis.asyncio.connection import ConnectionPool, SSLConnection
+from redis.asyncio.connection import AbstractConnection, ConnectionPool
 from redis.exceptions import RedisError
 
 from . import redis_py
@@ -118,18 +118,41 @@ def _validate(url: str, secret: bool) -> int:
     for name, reason in _REFUSED_OPTIONS.items():
         if options.get(name):
             raise ValueError(f"sets {name}, but {reason}; remove it")
-    try:
-        pool = ConnectionPool.from_url(url)
-        connection = pool.connection_class(**pool.connection_kwargs)
-        if isinstance(connection, SSLConnection):
-            with contextlib.suppress(AttributeError):  # Then the first connection loads the files.
-                connection.ssl_context.get()
-    except OSError as error:
-        raise ValueError(f"names a TLS file that cannot be loaded: {error.strerror}") from None
-    except (TypeError, ValueError, AttributeError, RedisError) as error:
-        named = [name for name in options if f"'{name}'" in str(error) and not secret]
-        notification = f"correct or remove {named[0]}" if named else f"check them, and {_ENCODE}"
-        raise ValueError(f"has options that redis-py does not accept; {notification}") from None
+    connection = _connection(url)
+    if connection is None:
+        address = url.partition("?")[0]
+        alone = {name: f"{address}?{urlencode({name: value})}" for name, value in options.items()}
+        named = [name for name in alone if not secret and _connection(alone[name]) is None]
+        step = f"correct or remove {named[0]}" if named else f"check them, and {_ENCODE}"
+        raise ValueError(f"has options that redis-py does not accept; {step}")
+    if parts.scheme == "rediss":
+        _load_tls_files({name: value for name, value in options.items() if value})
     if int(connection.db) < 0:
         raise ValueError("has a negative database number")
     return int(connection.db)
+
+
+def _connection(url: str) -> AbstractConnection | None:
+    """A connection that is not opened. None if redis-py does not accept the URL's options."""
+    try:
+        pool = ConnectionPool.from_url(url)
+        return pool.connection_class(**pool.connection_kwargs)
+    except (TypeError, ValueError, AttributeError, RedisError):
+        return None
+
+
+def _load_tls_files(options: dict[str, str]) -> None:
+    """Raises `ValueError` now for what would fail at the first connection."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    authorities = [options.get(f"ssl_ca_{name}") for name in ("certs", "path", "data")]
+    try:
+        if any(authorities):
+            context.load_verify_locations(*authorities)
+        if "ssl_certfile" in options or "ssl_keyfile" in options:
+            certificate = options.get("ssl_certfile", "")
+            password = options.get("ssl_password", "")  # With None, OpenSSL would prompt for it.
+            context.load_cert_chain(certificate, options.get("ssl_keyfile"), password)
+        if "ssl_ciphers" in options:
+            context.set_ciphers(options["ssl_ciphers"])
+    except OSError as error:
+        raise ValueError(f"names a TLS file that cannot be loaded: {error.strerror}") from None

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from functools import partial
 from itertools import product
 from unittest.mock import Mock
 
@@ -17,6 +18,12 @@ LAST = "GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"
 
 def standard(body, status, headers):
     return web.Response(body=body, status=status, headers={**HEADERS, **headers})
+
+
+class Bypassed(Reply):
+    """As if aiohttp sent it in its own way."""
+
+    prepare = web.Response.prepare
 
 
 async def exchange(kind, request, status, body, headers):
@@ -48,7 +55,8 @@ async def exchange(kind, request, status, body, headers):
         (408, b"{}", {}),
     ],
 )
-def test_it_matches_the_standard_response(content):
+@pytest.mark.parametrize("kind", [Reply, Bypassed])
+def test_it_matches_the_standard_response(kind, content):
     endings = (
         "1.0\r\n\r\n",
         f"1.0\r\nConnection: keep-alive\r\n\r\n{LAST}",
@@ -56,8 +64,15 @@ def test_it_matches_the_standard_response(content):
     )
     for method, ending in product(("GET", "HEAD"), endings):
         request = f"{method} / HTTP/{ending}"
-        ours, theirs = (asyncio.run(exchange(k, request, *content)) for k in (Reply, standard))
+        ours, theirs = (asyncio.run(exchange(k, request, *content)) for k in (kind, standard))
         assert ours == theirs
+
+
+@pytest.mark.parametrize("kind", [Reply, Bypassed])
+def test_it_confirms_each_response_once(kind):
+    confirm = Mock()
+    asyncio.run(exchange(partial(kind, confirm=confirm), LAST, 200, b"x", {}))
+    confirm.assert_called_once_with(True)
 
 
 @pytest.mark.parametrize("headers", [{"A": "b\r\nC: d"}, {"A\n": "b"}, {"A": "\0"}])

@@ -555,7 +555,9 @@ def test_a_refused_reconnect_is_reported_with_its_reply(clustered):
                     await store.check()
             for _ in range(3):
                 refused = await save(store, keep("k", 1, b"v"))
-                assert "refuses: ERR max number of clients" in refused.text
+                assert isinstance(refused, Failure)
+                # With Redis Cluster, only the check gets the reply, and `status` shows that.
+                assert clustered or "refuses: ERR max number of clients" in refused.text
             server.client.config_set("maxclients", 100)
             assert await load(store, "k") == [None]
 
@@ -571,7 +573,8 @@ def test_a_connection_closed_without_a_reply_is_no_refusal():
         async with await asyncio.start_server(lambda _, w: w.close(), "127.0.0.1") as server:
             port = server.sockets[0].getsockname()[1]
             async with store_at(f"redis://127.0.0.1:{port}") as store:
-                assert "does not answer" in (await save(store, keep("k", 1, b"v"))).text
+                failure = await save(store, keep("k", 1, b"v"))
+                assert "does not answer" in failure.text and "protected mode" in failure.text
 
     asyncio.run(test())
 
@@ -1030,7 +1033,8 @@ def test_a_slot_moves_key_by_key_to_a_new_server():
         async def attempt(task):
             outcome = await store.execute(PARTITION, task)
             if isinstance(outcome, Failure):
-                assert outcome.code is Code.NO_STORE and "moving" in outcome.text
+                assert outcome.code is Code.NO_STORE or type(task) is Save
+                assert "moving" in outcome.text
             elif isinstance(outcome, Loaded):
                 assert outcome.rows == (StoredValue(5, b"v"),)[: len(task.names)]
             else:

@@ -2,6 +2,7 @@
 
 import random
 from bisect import insort
+from collections import OrderedDict
 
 import msgspec
 import pytest
@@ -173,3 +174,19 @@ def test_objects_that_were_added_together_are_packed_once_replaced(length, passe
         assert list(packed.capture()) == list(model.items())
         assert_charged(packed, usage)
     assert usage.fixed == usage.totals.packed - 500 * (100 - len(passed_over))
+
+
+def test_a_dict_reads_the_recent_entries():
+    assert pages._VIEWS is dict
+
+
+def test_an_ordered_dict_with_its_own_order_is_read_by_its_own_methods(monkeypatch):
+    class Reversed(OrderedDict):
+        def items(self):
+            return reversed(super().items())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pages, "OrderedDict", Reversed)
+        assert pages._fastest_views() is Reversed
+    monkeypatch.setattr(pages, "_VIEWS", OrderedDict)
+    test_pages_are_a_dict(0, monkeypatch)

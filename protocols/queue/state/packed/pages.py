@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, islice, repeat
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Raw
@@ -35,6 +35,22 @@ V = TypeVar("V")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[list[int], list[Raw]]).decode
 _PLACEHOLDER = Raw(_encode(None))
+
+
+def _fastest_views() -> type[dict[Any, Any]]:
+    """`dict` if its methods read an `OrderedDict` that was never reordered, as CPython's do.
+
+    They skip entries 15 times faster, and copy them without a lookup for each.
+    """
+    probe = OrderedDict((key, -key) for key in (3, 1, 4, 2))
+    probe.popitem(last=False)
+    del probe[4]
+    probe[0] = 0
+    probe[1] = 9
+    return dict if list(dict.items(probe)) == list(probe.items()) else OrderedDict
+
+
+_VIEWS = _fastest_views()
 
 
 class Packing(NamedTuple, Generic[V]):
@@ -143,12 +159,13 @@ class PagedMap(Mapping[int, V]):
         """The present entries, to be read while the map changes."""
         if not self.count:
             return iter(())
-        recent = zip(list(dict.keys(self._recent)), list(dict.values(self._recent)), strict=True)
+        keys = list(_VIEWS.keys(self._recent))
+        values = list(_VIEWS.values(self._recent))
+        recent = zip(keys, values, strict=True)
         return chain(self._read(self._pages.copy(), self._loose.copy()), recent)
 
     def latest_first(self, skip: int) -> Iterator[V]:
-        # Nothing reorders `_recent`, and a plain dict's iterator skips 15 times faster.
-        yield from islice(reversed(dict.values(self._recent)), skip, None)
+        yield from islice(reversed(_VIEWS.values(self._recent)), skip, None)
         skip -= len(self._recent)
         for page in reversed(self._pages):
             count = page.live.bit_count()
