@@ -603,7 +603,7 @@ class PlacementPlugin(Replicated):
         joined, has_changed = _changes(table, members)
         verdict = self._review_silence(table, joined)
         if self._lists_unreplaced():  # A dead joiner stays one, so it can still replace a member.
-            joined = [node for node in joined if node not in verdict.dead]
+            joined = [node for node in joined if node not in (*table.dead, *verdict.dead)]
         records: list[Internal] = []
         if (joined or has_changed) and not verdict.delays_joins:
             records.append(RecordMembers(CONTROL, index, rows, tuple(map(endpoints_of, members))))

@@ -51,17 +51,13 @@ class Repair:
         """`joined` are in group 0's configuration by now, and still joining in the table."""
         self._observe(table, live, now)
         joining = [node for node, row in table.nodes.items() if row.state == "joining"]
-        lost = [node for node in joining if node in table.dead and node not in live]
-        overdue = [node for node in self.long_silent(now) if node in joining]
-        if overdue and table.can_do_without([*table.dead, *overdue]):
-            lost += overdue
-        arriving = [node for node in joined if node not in lost]
+        lost = [node for node in self.long_silent(now) if node in joining]
+        if lost and not table.can_do_without([*table.dead, *lost]):
+            lost = []
+        arriving = [node for node in joined if node not in table.dead]
         verdict = self._judge(table, live, arriving, now)
-        # A joiner has no share to get back. It lives as soon as it responds, and may replace one.
-        returned = [node for node in joining if node in live]
-        dead = [node for node in verdict.dead if node not in returned]
-        dead = [node for node in table.nodes if node in dead or node in lost]
-        newcomers = [] if verdict.delays_joins else [node for node in joined if node not in dead]
+        dead = [node for node in table.nodes if node in verdict.dead or node in lost]
+        newcomers = [] if verdict.delays_joins else [node for node in arriving if node not in dead]
         return Verdict(tuple(dead), verdict.delays_joins, _unreplaced(table, dead, len(newcomers)))
 
     def review_before_version_9(

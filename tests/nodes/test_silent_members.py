@@ -297,14 +297,14 @@ def row_of(entry):
 
 @pytest.fixture
 def wait(monkeypatch):
-    """Runs `member wait`. The repair is complete, and the list of members changes as given."""
+    """Runs `member wait`. The repair is complete, and each sample brings the next list."""
 
     def invoke(lists, *arguments, statuses=None):
         rows = [[row_of(entry) for entry in one.split()] for one in lists]
         observer = MagicMock()
         observer.sample.side_effect = statuses or repeat(observed(replaced()))
         administration = MagicMock(**{"ring.return_value": RING})
-        administration.members.side_effect = chain(rows, repeat(rows[-1]))
+        administration.members = lambda: rows[: observer.sample.call_count][-1]
         monkeypatch.setattr(members, "Observer", lambda endpoints: nullcontext(observer))
         monkeypatch.setattr(members, "Administration", lambda *_, keys: nullcontext(administration))
         return CliRunner().invoke(cli, ["member", "wait", "--timeout=0", *arguments])
@@ -339,7 +339,7 @@ def test_a_wait_notes_the_members_while_a_partition_is_unavailable(wait):
         raft["groups"]["1"] |= {"leader": None, "role": "candidate"}
     first = [observed(outage, quorum=False), observed(outage)]
     statuses = chain(first, repeat(observed(replaced())))
-    result = wait(["a b c d", "a b C d"], "--timeout=1", statuses=statuses)
+    result = wait(["a b c d", "a b c d", "a b C d"], "--timeout=1", statuses=statuses)
     assert result.exit_code == 75 and "c has not come back" in result.output
 
 

@@ -6,6 +6,7 @@ from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.machine import PlacementTable
 from coterie.protocols.placement.messages import AddMember, Changed, RecordDead, RemoveMember
+from coterie.protocols.placement.repair import Repair
 from coterie.protocols.plugin import Moment
 
 from support.zoned_site import GROUPS, Site
@@ -285,3 +286,28 @@ def test_a_replaced_member_that_returns_takes_the_place_of_another():
     site.nodes["node2"].start()
     site.until(lambda: table_of(site).dead == ("node1",))
     assert unreplaced(site) == []
+
+
+def test_no_joiner_is_declared_dead_while_the_table_would_refuse_that():
+    """The leader would propose it for ever, and plan no move."""
+    table = table_of(new_site("aaaa", labelled=False))
+    table.apply(Moment(), RecordDead(("node1",)))
+    table.apply(Moment(), AddMember("new", *["new"] * 3))
+    live = ["node2", "node3", "node4"]
+    for name in live:
+        table.apply(Moment(), RemoveMember(name))
+    repair = Repair(after_s=1)
+    repair.review(table, live, [], now=0)
+    verdict = repair.review(table, live, [], now=2)
+    table.apply(Moment(), RecordDead(verdict.dead))
+    assert table.dead == verdict.dead
+
+
+def test_a_newcomer_whose_join_is_delayed_replaces_only_one_member():
+    site = lose_two_of_five()
+    site.until(lambda: site.leader(0).voters == 3)
+    site.nodes["node3"].crash()
+    newcomer = site.nodes[site.sim.membership.add()]
+    newcomer.start()
+    site.until(lambda: site.leader(0) and newcomer.name in table_of(site).staying())
+    assert "node3" in table_of(site).dead and unreplaced(site) == ["node1", "node2"]
