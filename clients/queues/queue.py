@@ -420,10 +420,10 @@ class AsyncQueue(Named):
             counts[OTHER_CAUSES] = counts.pop(OTHER_CAUSES, 0) + found.other
         return counts
 
-    async def discard(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
-        """Delete the dead letters with these ids, or with this `cause`, and return their count.
+    async def discard(self, ids: list[str] | None, *, cause: str | None = None) -> int:
+        """Delete the dead letters with these ids and return their count. Needs cluster version 6.
 
-        A cause is a key of `dead_causes()`. Needs cluster version 6, or 9 for a cause.
+        `discard(None, cause=…)` selects by a key of `dead_causes()`, and needs cluster version 9.
         """
         if cause is not None:
             _check_cause(cause, ids)

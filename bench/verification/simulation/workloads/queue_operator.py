@@ -75,7 +75,8 @@ class QueueOperator:
             return
         self._checker.discarding.add(queue.name)
         if self._process.chance(0.25):
-            await queue.discard(cause=self._random.choice([*await queue.dead_causes(), "other"]))
+            cause = self._random.choice([*await queue.dead_causes(), "other"])
+            await queue.discard(None, cause=cause)
         elif self._process.chance(0.33):
             await queue.discard([message.id for message in await queue.dead_letters()][::2])
         elif self._process.chance(0.5):
