@@ -138,7 +138,9 @@ class CodeInForce:
             for group in self._groups.values():
                 group.wake()  # A replica that hibernates cannot say that it is incomplete.
                 port.changed(group.number)
-        faulty = resyncing | stopped
+        faulty = {
+            name: fault for name, fault in (resyncing | stopped).items() if not fault.has_second_try
+        }
         is_current = self.has_replayed(self._groups[CONTROL])
         self.outdated.review(self._groups[CONTROL], is_current)
         if is_current:

@@ -58,6 +58,11 @@ from .round_trip import encode
 from .saving import Saver
 from .states import LOADING, MISSING, NEXT, READING, RESYNCED, RUNNING, STOPPED, Event, State
 
+SECOND_TRIES_MAX = 3
+CALM_US = 60_000_000
+"""A plugin that has run this long gets all its second tries back. Without a limit, a bug that no
+replay repeats would load the plugin again at each call."""
+
 
 class HostedMachine(StateMachine):
     """Stands for a plugin among a replica's machines, and never raises the plugin's errors.
@@ -83,6 +88,8 @@ class HostedMachine(StateMachine):
         self._loading: Iterator[None] | None = None
         self._may_drop_inputs = False
         self._is_entry_changed = False
+        self._second_tries = 0
+        self._running_since_us = 0
         self._wants_journal = False
         """Whether a snapshot waits for the journal of a running plugin."""
         self._has_blamed_data = False
@@ -212,7 +219,7 @@ class HostedMachine(StateMachine):
         is_difference = isinstance(error, Diverged | HistoryChanged)
         # A replay takes no snapshot, so it would succeed, and the plugin would fail again.
         is_final = is_difference or instance.where == SNAPSHOT
-        fault.has_second_try = self._state is RUNNING and not is_final
+        fault.has_second_try = self._state is RUNNING and not is_final and self._take_second_try()
         self.fault = fault
         self._drop_instance()
         self._on(Event.FAILED)
@@ -221,6 +228,12 @@ class HostedMachine(StateMachine):
             self.code.on_fault(self.name, instance.where, error)
         self.data.end_replay()
         self._end_reading()
+
+    def _take_second_try(self) -> bool:
+        if self._replica.time_us >= self._running_since_us + CALM_US:
+            self._second_tries = 0
+        self._second_tries += 1
+        return self._second_tries <= SECOND_TRIES_MAX
 
     def _end_reading(self) -> None:
         if self._state is READING and self.data.journal is not None:
@@ -310,6 +323,7 @@ class HostedMachine(StateMachine):
         self._loading = None
         self.data.end_replay()
         self.saver = Saver(self.name, instance, self._replica, self._on_save_failed)
+        self._running_since_us = self._replica.time_us
         self._on(Event.REPLAYED)
 
     def resync(self, base: Base) -> None:

@@ -46,7 +46,8 @@ TRANSITIONS = (
         [STOPPED],
         Event.RETRIED.value,
         [LOADING],
-        "At once after a running plugin has raised, perhaps for lack of memory. Its calls wait",
+        "At once after a running plugin has raised, perhaps for lack of memory. Its calls wait."
+        " It has three such tries, and gets them back after a minute without a failure",
     ),
     Transition(
         [STOPPED],

@@ -159,7 +159,7 @@ def test_a_leaders_snapshot_does_not_wait_for_a_read():
     assert away.log.snapshots.installed and cluster.machine(node, group=0).total == 7
 
 
-def test_every_transient_exception_has_a_second_try_and_fails_no_call():
+def test_a_transient_exception_has_a_second_try_and_fails_no_call():
     cluster = SlowDisks(code(), nodes=("n0",))
     for total in (1, 2, 3):
         cluster.slow = ["n0"]
@@ -168,6 +168,17 @@ def test_every_transient_exception_has_a_second_try_and_fails_no_call():
         assert sell(cluster, 0).code is Code.BUSY
         cluster.release()
         assert sell(cluster, 0) == Sold(total)
+
+
+@pytest.mark.parametrize("pause_s", [0, 61])
+def test_a_plugin_stops_if_it_raises_again_soon_after_each_second_try(pause_s):
+    cluster = Engines(code(), nodes=("n0",))
+    for _ in range(4):
+        assert not stopped(cluster) and "plugin stopped" not in str(cluster.warnings)
+        cluster.run(100 * pause_s)
+        fail_once(cluster, "n0")
+        sell(cluster, 1, turns=50)
+    assert stopped(cluster) == ([] if pause_s else ["n0"])
 
 
 def test_a_snapshot_may_fail_for_a_while_after_many_operations():
