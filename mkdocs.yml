@@ -42,10 +42,14 @@ nav:
   - Design:
       - design/index.md
       - design/replication.md
+      - design/membership.md
       - design/locks.md
       - design/queues.md
       - design/cache.md
+      - design/redis-store.md
       - design/plugins.md
+      - design/memory.md
+      - design/transport.md
       - design/glossary.md
   - Change it:
       - testing.md
