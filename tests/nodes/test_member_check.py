@@ -92,7 +92,7 @@ def wait_for_bodies(request, monkeypatch):
             groups = {"0": {}, "1": {"body_bytes": 100 << 20, "missing_bodies": size}}
             return {"a": {"node": "a", "raft": {"groups": groups}}}
 
-        row = Mock(node="a", state="member", holds=(1,))
+        row = Mock(node="a", state="member", is_dead=False, holds=(1,))
         cluster = Mock(described=described, members=lambda: (row,), member=lambda _: row)
         cluster.ring.return_value.remaining = 0
         monkeypatch.setattr(members, "time", clock)
