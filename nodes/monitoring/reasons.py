@@ -267,9 +267,9 @@ def plugin_differs(node: str, plugin: str) -> Reason:
 
 
 def plugin_not_edited(node: str, plugin: str, edited: Sequence[str]) -> Reason:
-    message = f"{node} does not yet run the code for the plugin {plugin} that {', '.join(edited)}"
-    step = "restart every node with the same packages"
-    return Reason(Cause.PLUGIN_DIFFERS, f"{message} have", step)
+    peers = ", ".join(edited)
+    message = f"{node} has not reported the edited code for the plugin {plugin}, unlike {peers}"
+    return Reason(Cause.PLUGIN_DIFFERS, message, "restart every node with the same packages")
 
 
 def plugin_resync(node: str, plugin: str) -> Reason:
