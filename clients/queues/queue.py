@@ -420,10 +420,10 @@ class AsyncQueue(Named):
             counts[OTHER_CAUSES] = counts.pop(OTHER_CAUSES, 0) + found.other
         return counts
 
-    async def discard(self, ids: list[str] | None, *, cause: str | None = None) -> int:
+    async def discard(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
         """Delete the dead letters with these ids and return their count. Needs cluster version 6.
 
-        `discard(None, cause=…)` selects by a key of `dead_causes()`, and needs cluster version 9.
+        `discard(cause=…)` selects by a key of `dead_causes()`, and needs cluster version 9.
         """
         if cause is not None:
             _check_cause(cause, ids)

@@ -379,6 +379,8 @@ def test_released_names_signatures_flags_routes_and_metrics_remain(present_surfa
     surface = (FIXTURES / release / "surface.txt").read_text()
     # This default means "the newest version".
     released = re.sub(r"(?<=Moment\(cluster_version=)\d+", str(CLUSTER_VERSION), surface)
+    # A cause may take the place of the ids. A call with neither still raises TypeError.
+    released = released.replace(".discard requires ['self', 'ids']", ".discard requires ['self']")
     missing = [fact for fact in released.splitlines() if fact not in present_surface]
     assert not missing, "\n".join(missing)
 

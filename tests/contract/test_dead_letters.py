@@ -60,8 +60,8 @@ def test_a_cause_selects_letters_behind_many_others(cluster, client, name):
     ids = bury(cluster, name, ["invalid"] * 1_100 + ["template: a", "template: b", "spam"] * 400)
     queue = client.queue(name)
     assert queue.redrive(cause="rejected: template") == 800
-    assert queue.discard(None, cause="rejected: spam") == 400
-    assert queue.redrive(cause="rejected") == queue.discard(None, cause="rejected: spam") == 0
+    assert queue.discard(cause="rejected: spam") == 400
+    assert queue.redrive(cause="rejected") == queue.discard(cause="rejected: spam") == 0
     assert queue.dead_causes() == {"rejected: invalid": 1_100}
     assert queue.qsize() == 800
     assert ids_of(queue.peek(3)) == [ids[1_100], ids[1_101], ids[1_103]]
@@ -72,8 +72,8 @@ def test_each_name_of_dead_causes_selects_what_it_counts(cluster, client, name):
     queue = client.queue(name)
     causes = queue.dead_causes()
     assert queue.redrive(cause="other") == causes.pop("other") == 15
-    assert queue.discard(None, cause="other") == 0
-    assert {cause: queue.discard(None, cause=cause) for cause in causes} == causes
+    assert queue.discard(cause="other") == 0
+    assert {cause: queue.discard(cause=cause) for cause in causes} == causes
     assert queue.dead_letters() == []
 
 
@@ -85,11 +85,11 @@ def test_the_async_client_does_the_same(cluster, name):
             queue = client.queue(name)
             assert ids_of(await queue.dead_letters(after=ids[0])) == ids[1:]
             assert await queue.redrive(cause="rejected: a") == 2
-            assert await queue.discard(None, cause="rejected: b") == 1
+            assert await queue.discard(cause="rejected: b") == 1
             missing = client.queue(f"{name}-missing")
             assert await missing.dead_letters(after=ids[0]) == []
             assert (
-                await missing.redrive(cause="a") == await missing.discard(None, cause="other") == 0
+                await missing.redrive(cause="a") == await missing.discard(cause="other") == 0
             )
 
     asyncio.run(use())
@@ -108,7 +108,7 @@ def test_a_bad_selection_changes_nothing(cluster, client, name):
             with pytest.raises(ValueError, match="not both"):
                 method(some, cause="rejected: a")
     with pytest.raises(TypeError, match="purge"):
-        queue.discard(None)
+        queue.discard()
     for after in ("", "first", "-1", "9" * 30, queue.dead_letters()[0]):
         with pytest.raises((TypeError, ValueError), match="not a message id"):
             queue.dead_letters(after=after)

@@ -76,7 +76,7 @@ class QueueOperator:
         self._checker.discarding.add(queue.name)
         if self._process.chance(0.25):
             cause = self._random.choice([*await queue.dead_causes(), "other"])
-            await queue.discard(None, cause=cause)
+            await queue.discard(cause=cause)
         elif self._process.chance(0.33):
             await queue.discard([message.id for message in await queue.dead_letters()][::2])
         elif self._process.chance(0.5):
