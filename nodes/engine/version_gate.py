@@ -10,7 +10,7 @@ from ...protocols.plugin import Failure, GroupId, Message, NodeId, Request
 from ...protocols.plugin_hosting.node_plugins import NodePlugins
 from ...protocols.replica.log_plugin import LogPlugin
 from ...protocols.replica.replica import Replica
-from ...protocols.versions import can_rise, not_enabled, since, unsupported
+from ...protocols.versions import can_rise, not_enabled, since, stage_of, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
 
@@ -67,6 +67,9 @@ class VersionGate:
             return Failure(Code.NOT_LEADER, "retry at the leader", (leader,) if leader else ())
         in_force = dict(configuration.plugins)
         if message is None and plugin not in in_force:
-            return not_enabled(plugin)
+            # A partition's leader may be behind in group 0.
+            known = stage_of(configuration.plugins, plugin)
+            is_behind = stage_of(self._replicas[group].versions, plugin) > known
+            return UPGRADING if is_behind else not_enabled(plugin)
         refusal = self._hosted.refusal(plugin, group)
         return refusal or unsupported(plugin, message, in_force) or UPGRADING

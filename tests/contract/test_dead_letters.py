@@ -88,9 +88,7 @@ def test_the_async_client_does_the_same(cluster, name):
             assert await queue.discard(cause="rejected: b") == 1
             missing = client.queue(f"{name}-missing")
             assert await missing.dead_letters(after=ids[0]) == []
-            assert (
-                await missing.redrive(cause="a") == await missing.discard(cause="other") == 0
-            )
+            assert await missing.redrive(cause="a") == await missing.discard(cause="other") == 0
 
     asyncio.run(use())
 

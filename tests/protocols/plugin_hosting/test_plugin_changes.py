@@ -139,6 +139,16 @@ def test_a_partition_that_missed_the_removal_starts_empty():
     cluster.assert_equal()
 
 
+def test_a_partitions_leader_that_missed_the_enabling_asks_for_a_retry():
+    cluster = Engines(Demo)
+    assert change(cluster, False) == Changed()
+    engine = cluster.engines[cluster.leader(1)]
+    outdated = engine.log.configuration()
+    assert change(cluster, True, removals=1) == Changed()
+    engine.log.configuration = lambda: outdated  # as if its replica of group 0 were behind
+    assert engine.gate.refusal("demo", 1).code is Code.BUSY
+
+
 def test_outdated_versions_are_no_upgrade():
     stages = [Stage(0, 0), Stage(0, 1), Stage(0, 2), Stage(1, 0), Stage(1, 1), Stage(2, 0)]
     for old in stages:
