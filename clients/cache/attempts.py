@@ -260,6 +260,7 @@ class Attempts:
 
     async def _joining(self, cas: mesi.Cas) -> mesi.Cas:
         """Change a write so that it keeps the entry's results for other cached properties."""
+        began = self.channel.driver.now()
         [read] = await request_all(self.channel, [node_read(cas.cache, cas.key, False)])
         entry = expect(read, mesi.Entry)
         combined = self._format.combine(cas.value, entry.value) if entry.version else None
@@ -271,7 +272,12 @@ class Attempts:
             return cas
         ttl_us = cas.ttl_us
         if left_s is not None:
-            left_us = max(1, int(left_s * 1e6))
+            # A ttl counts from the write's arrival, so each join would postpone the expiry.
+            # Twice these two round trips cover that delay: a round trip, and the write's own.
+            delay_s = 2 * (self.channel.driver.now() - began)
+            left_us = int((left_s - delay_s) * 1e6)
+            if left_us <= 0:
+                return cas
             ttl_us = min(left_us, ttl_us or left_us)
         return mesi.Cas(cas.cache, cas.key, combined, entry.version, ttl_us)
 

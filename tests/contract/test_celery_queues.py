@@ -1,4 +1,7 @@
-"""Only a worker's own `task_queues` makes a sender's temporary queue permanent."""
+"""Only a worker's own `task_queues` makes a sender's temporary queue permanent.
+
+One that it consumes by name expires too, but only once it is empty.
+"""
 
 import subprocess
 import sys
@@ -19,17 +22,18 @@ def work():
 SEND = """
 import kombu
 from tasks import app, work
-queues = {"listed": {"auto_delete": True}, "option": {"expires": 3}}
+queues = {"listed": {"auto_delete": True}, "option": {"expires": 3}, "backlog": {"expires": 3}}
 queues |= {"expiring": {"expires": 3}, "deleting": {"auto_delete": True}}
 results = [
     work.apply_async(queue=kombu.Queue(name, routing_key=name, **options))
     for name, options in queues.items()
 ]
 print("sent", flush=True)
-assert [result.get(60) for result in results[:2]] == ["done", "done"]
+assert [result.get(60) for result in results[:3]] == ["done"] * 3
 for name in ("expiring", "deleting"):
     app.control.add_consumer(name, reply=True, limit=1, timeout=30)
-assert [result.get(60) for result in results[2:]] == ["done", "done"]
+assert [result.get(60) for result in results[3:]] == ["done", "done"]
+work.apply_async(queue="backlog", countdown=3600)
 """
 
 
@@ -61,19 +65,21 @@ def test_a_queue_that_is_consumed_by_name_stays_temporary(cluster, client, name,
 
     def stored():
         names = {one["name"].removeprefix(f"{name}.") for one in client.queues()}
-        return names & {"listed", "option", "expiring", "deleting"}
+        return names & {"listed", "option", "backlog", "expiring", "deleting"}
 
     try:
         sender = start("-c", SEND, stdout=subprocess.PIPE)
         assert sender.stdout.readline() == b"sent\n"
-        worker = start_worker("listed,option")
+        worker = start_worker("listed,option,backlog")
         sender.communicate(timeout=150)
         assert sender.returncode == 0
         worker.terminate()
         worker.wait(60)
         start_worker("celery")  # It sweeps.
-        until(lambda: stored() <= {"listed"}, "the temporary queues are gone", 90)
-        assert stored() == {"listed"}
+        until(lambda: stored() <= {"listed", "backlog"}, "the temporary queues are gone", 90)
+        assert stored() == {"listed", "backlog"}
+        assert client.queue(f"{name}.backlog").purge() == 1
+        until(lambda: stored() == {"listed"}, "the emptied queue is gone", 90)
     finally:
         for process in processes:
             process.kill()

@@ -385,7 +385,9 @@ class Channel(virtual.Channel):
         if in_worker() and queue in self._auto_delete:
             self._topology.keep(queue, False)
         if (named := self._named.pop(queue, None)) is not None:
-            if not is_known_only_by_name(queue):
+            if is_known_only_by_name(queue):
+                self._topology.keep_until_empty(queue)
+            else:
                 self._topology.keep(queue, "expires" not in named)
             arguments = leftovers.in_force(declared, settings)
             leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)

@@ -3,6 +3,8 @@
 import asyncio
 import collections
 import contextlib
+import dataclasses
+import functools
 import itertools
 import os
 import signal
@@ -345,3 +347,37 @@ def test_a_pause_just_before_the_write_undoes_no_invalidation(cluster, client, n
         program.send_signal(signal.SIGCONT)
         assert ended(program)[0] == 0
     assert function() == os.getpid()
+
+
+@dataclasses.dataclass
+class Visitor:
+    @functools.cached_property
+    def user(self):
+        return ""
+
+
+@pytest.mark.parametrize("left_s", [100.0, 1e-7])
+def test_a_joining_result_allows_for_the_delay_of_its_write(client, name, monkeypatch, left_s):
+    async def ttl(*_):
+        return left_s
+
+    def spy(cache, operation, *arguments):
+        writes.append(operation)
+        return write(cache, operation, *arguments)
+
+    writes, write = [], AsyncCache._write
+    monkeypatch.setattr(AsyncCache, "ttl", ttl)
+    monkeypatch.setattr(AsyncCache, "_write", spy)
+    greet = client.cache(name).memoize(ttl=600)(greeting)
+    for user in ("ada", "bob"):
+        visitor = Visitor()
+        visitor.user = user
+        assert greet(visitor) == f"hello {user}"
+    if left_s > 1:
+        assert 50e6 < writes[-1].ttl_us < 100e6
+    else:  # It replaces the entry, which is about to expire.
+        assert writes[-1].ttl_us == 600e6 and b"ada" not in writes[-1].value
+
+
+def greeting(visitor):
+    return f"hello {visitor.user}"

@@ -9,7 +9,7 @@ Publishers route from a near cache, so routing costs no request. These are table
     temporary          queue -> true, for the temporary ones outside the head of `queues`
 
 `bound/QUEUE` names the exchanges of a queue, other than its namesake. `kept/QUEUE` marks a
-temporary queue that a worker has declared as permanent. The cache also holds the keys below,
+temporary queue that a worker needs for longer (`Keeping`). The cache also holds the keys below,
 and those of owners.py, clock.py and unprefixed.py.
 
 Earlier releases see only the heads. Their senders give no sign of life, and silently drop a message
@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable, Mapping
+from enum import Enum
 from typing import Any
 
 from ....cache.cache import Cache
@@ -71,6 +72,13 @@ def _merge_keys(some: list[str], others: list[str] | None) -> list[str]:
 
 def _bound_key(queue: str) -> str:
     return stored_name(f"bound/{queue}")
+
+
+class Keeping(Enum):
+    """For how long its workers need a temporary queue. Release 0.7 reads any value as ALWAYS."""
+
+    ALWAYS = b""
+    UNTIL_EMPTY = b"until empty"
 
 
 def _kept_key(queue: str) -> str:
@@ -170,14 +178,18 @@ class Catalog:
         for exchange in exchanges - {ALL_NAMED}:
             self.bindings(exchange).change(queue, lambda _: None)
 
-    def keep(self, queue: str, is_kept: bool) -> None:
-        if is_kept:
-            self._cache.set(_kept_key(queue), b"")
-        else:
+    def keep(self, queue: str, keeping: Keeping | None) -> None:
+        if keeping is None:
             self._cache.delete(_kept_key(queue))
+        else:
+            self._cache.set(_kept_key(queue), keeping.value)
+
+    def keeping(self, queue: str) -> Keeping | None:
+        stored = self._cache.get(_kept_key(queue))
+        return None if stored is None else Keeping(stored)
 
     def is_kept(self, queue: str) -> bool:
-        return _kept_key(queue) in self._cache
+        return self.keeping(queue) is Keeping.ALWAYS
 
     def forget_queue(self, queue: str) -> None:
         self._cache.delete_many([_bound_key(queue), _kept_key(queue)])

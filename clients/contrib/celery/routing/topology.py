@@ -23,7 +23,7 @@ from ....core.policy import next_keepalive
 from ....errors import CoterieError
 from ....runtime import forks
 from ..cluster import Cluster
-from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
+from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, Keeping, arguments_of
 from .owners import RENEWALS, Lease, Owners, is_earlier_release
 from .replies import REPLY_QUEUE, Replies
 from .sweeper import Sweeper, sample
@@ -35,6 +35,7 @@ OWNERS_MAX = 500
 HEAD_QUEUES = 4
 """A connection shows so many temporary queues to earlier releases, which costs a lease for each.
 That covers a worker's commands, events and replies."""
+MESSAGE_STATES = ("ready", "held", "delayed", "leased", "dead")
 CHECKS_AFTER_LAPSE = 2
 """A sweeper may still be deleting the queue during the first."""
 
@@ -162,17 +163,30 @@ class Topology:
     def keep(self, queue: str, is_permanent: bool) -> None:
         """The last worker to start says whether a queue is permanent, whatever others declare."""
         is_doubtful = arguments_of(self.queue(queue)).get("expires")
-        if is_doubtful and is_permanent != self._catalog.is_kept(queue):
-            self._catalog.keep(queue, is_permanent)
+        keeping = Keeping.ALWAYS if is_permanent else None
+        if is_doubtful and keeping is not self._catalog.keeping(queue):
+            self._catalog.keep(queue, keeping)
+
+    def keep_until_empty(self, queue: str) -> None:
+        """For a worker that knows a queue only by name, and so cannot say whether it is permanent.
+
+        It may be a queue for one job, or one that no program declares as temporary any more.
+        """
+        is_doubtful = arguments_of(self.queue(queue)).get("expires")
+        if is_doubtful and self._catalog.keeping(queue) is None:
+            self._catalog.keep(queue, Keeping.UNTIL_EMPTY)
 
     def _is_needed(self, queue: str, has_consumed: bool = False) -> bool:
-        """Whether a queue without owners is permanent for its workers, or has a consumer.
+        """Whether a queue without owners is kept by its workers, or has a consumer.
 
         A connection counts as a busy consumer for a while after its last message.
         """
         if self._catalog.is_kept(queue):
             return True
         stats = self._cluster.queue(queue).stats()
+        has_messages = any(stats[state] for state in MESSAGE_STATES)
+        if has_messages and self._catalog.keeping(queue) is Keeping.UNTIL_EMPTY:
+            return True
         return bool(stats["idle"] or stats["consumers"] > has_consumed)
 
     def _delete(self, queue: str) -> None:
