@@ -19,6 +19,8 @@ class Attendance:
     """
 
     def __init__(self, named: Collection[str], allows_dead: bool) -> None:
+        self.unknown = ""
+        """Says which named node is no member, if there is one. It may be about to join."""
         self._named = named
         self._allows_dead = allows_dead
         self._first: set[str] | None = None
@@ -26,11 +28,10 @@ class Attendance:
         self._seen_alive: set[str] = set()
 
     def update(self, rows: Sequence[MemberRow]) -> None:
-        """Note the cluster's current members. Raises ValueError if a named one is not there."""
+        """Note the cluster's current members."""
         known = [row.node for row in rows]
-        for name in self._named:
-            if name not in known:
-                raise ValueError(f"no node {name!r}; there are {', '.join(known)}")
+        absent = [name for name in self._named if name not in known]
+        self.unknown = f"no node {absent[0]!r}; there are {', '.join(known)}" if absent else ""
         joined = [row for row in rows if row.state == "member"]
         if self._first is None:
             self._first = {row.node for row in joined}

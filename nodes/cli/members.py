@@ -39,6 +39,9 @@ from ..server.join import join_cluster, rebound, saved_peers
 from .common import endpoints_option, json_option, listed
 from .progress import count_bar
 
+JOIN_S = 60.0
+"""How long `member wait` gives a named node to start and join. Then the name counts as a slip."""
+
 POLL_S = 0.2
 
 TRANSFER_S = 10.0
@@ -308,7 +311,8 @@ def wait_for_replication(
 
     Run it before you stop the next node, with the name of the one that you have started. It waits
     for each NODE, dead or not. Any other member is excused, once its copies have moved, if it was
-    dead when the wait began or if a new node replaces it.
+    dead when the wait began or if a new node replaces it. A NODE that is no member has a minute to
+    join, and then the command exits 64.
 
     It also waits through a loss of quorum. It does not wait for a move that only evens out the
     nodes and has no room. At the timeout it exits 69 if `coterie status` would fail, and otherwise
@@ -316,6 +320,7 @@ def wait_for_replication(
     """
     deadline = _deadline(timeout)
     addresses = listed(endpoints)
+    joined_by = time.monotonic() + JOIN_S
     refill = Refill()
     attendance = Attendance(names, allow_dead)
     with (
@@ -342,6 +347,8 @@ def wait_for_replication(
             show(found.replicas_ready, found.replicas + moves, obstacle)
             if not obstacle:
                 break
+            if attendance.unknown and time.monotonic() >= min(joined_by, deadline):
+                raise ValueError(attendance.unknown)
             if time.monotonic() >= deadline:
                 waits = [one for one in found.problems if one.code == Cause.MOVE_WAITS]
                 steps = [f"\n  {p}" for p in (*found.pending, *waits) if p.next_step != WAIT]
@@ -378,7 +385,8 @@ def _obstacle(
     attendance.update(rows)
     dead = [row.node for row in rows if _state(row) == "dead" or row.node in found.dead]
     changing = [row for row in rows if _state(row) in ("joining", "leaving")]
-    obstacles = [refill.note] if refill.nodes else []
+    obstacles = [attendance.unknown] if attendance.unknown else []
+    obstacles += [refill.note] if refill.nodes else []
     obstacles += [
         f"{name} has not come back, and counts as dead; read its log, and stop no other node"
         for name in attendance.missing(dead)

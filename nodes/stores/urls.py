@@ -156,3 +156,5 @@ def _load_tls_files(options: dict[str, str]) -> None:
             context.set_ciphers(options["ssl_ciphers"])
     except OSError as error:
         raise ValueError(f"names a TLS file that cannot be loaded: {error.strerror}") from None
+    except (TypeError, ValueError):
+        raise ValueError(f"has an invalid ssl_ option; check them, and {_ENCODE}") from None

@@ -347,7 +347,12 @@ def test_a_named_member_that_has_only_just_returned_is_not_ready(wait):
     assert wait(["a b C d", "a b c d"], "c").exit_code == 75
 
 
-def test_a_wait_for_a_mistyped_name_fails_at_once(wait):
+def test_a_named_node_has_time_to_join(wait):
+    assert wait(["a b C", "a b C", "a b C d+", "a b C d"], "d", "--timeout=600").exit_code == 0
+
+
+def test_a_wait_for_a_mistyped_name_fails_before_its_timeout(wait, monkeypatch):
+    monkeypatch.setattr(members, "JOIN_S", 0)
     result = wait(["a b C d"], "x", "--timeout=600")
     assert result.exit_code == 64 and "no node 'x'; there are a, b, c, d" in result.output
 

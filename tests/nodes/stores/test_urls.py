@@ -57,6 +57,8 @@ def test_unusual_urls_are_accepted(url):
         ("rediss://h?ssl_certfile=/missing", "TLS file"),
         ("rediss://h?ssl_cert_reqs=sometimes", "remove ssl_cert_reqs"),
         ("redis://h?socket_timeout=1&health_check_interval=x", "remove health_check_interval"),
+        ("rediss://h?ssl_ca_data=%C3%A9", "invalid ssl_ option"),
+        ("rediss://h?ssl_ca_certs=a%00b", "invalid ssl_ option"),
         ("unix://r.sock", "socket path"),
         ("redis+sentinel://h", "SERVICE"),
         ("redis://h,redis+sentinel://h/main", "mixes"),
