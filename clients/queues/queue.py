@@ -450,7 +450,7 @@ class AsyncQueue(Named):
         return their count.
 
         Their delivery counts start again. A cause is a key of `dead_causes()`, and needs cluster
-        version 9.
+        version 9. "other" means all but the 20 causes that are commonest now.
         """
         if cause is not None:
             _check_cause(cause, ids)

@@ -359,6 +359,7 @@ class PlacementTable(StateMachine):
                 del self.nodes[row.node]
                 self._label(row.node, _NO_LABELS)
                 self.dead = tuple(node for node in self.dead if node != row.node)
+                self.unreplaced = tuple(node for node in self.unreplaced if node != row.node)
 
     # --- the rest of a state machine ------------------------------------------------------------
 

@@ -109,6 +109,8 @@ def _unreplaced(
     """The unreplaced members once these are `dead`. Each node that arrives replaces the latest.
 
     A member that was replaced and returns is such a node. A dead joiner never had a place.
+    The cluster cannot know which member a node was meant to replace. So if an unreplaced member is
+    removed while another counts as replaced, that one becomes unreplaced again.
     """
     members = table.staying()
     earlier = [node for node in table.unreplaced if node in dead]
@@ -116,4 +118,7 @@ def _unreplaced(
     unreplaced = [node for node in (*earlier, *new) if node in members]
     returned = [node for node in members if node in table.dead and node not in dead]
     arrivals = newcomers + sum(node not in table.unreplaced for node in returned)
+    removals = sum(node not in members for node in table.unreplaced)
+    replaced = [node for node in members if node in dead and node not in unreplaced]
+    unreplaced += replaced[::-1][:removals]
     return tuple(unreplaced[: max(0, len(unreplaced) - arrivals)])

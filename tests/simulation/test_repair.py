@@ -103,6 +103,24 @@ def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, vers
         assert len(unreplaced(site)) == (number if version == 8 else 0)
 
 
+@pytest.mark.parametrize("removed", ["node4", "node5"])
+def test_one_newcomer_and_one_removal_leave_the_other_dead_member_unreplaced(removed, monkeypatch):
+    monkeypatch.setattr("coterie.bench.verification.simulation.membership.NODES_MAX", 6)
+    site = new_site("a" * 6, nodes=5, labelled=False, repair_s=1)
+    for name in ("node4", "node5"):
+        site.nodes[name].crash()
+        site.until(lambda name=name: is_without(site, name))
+    newcomer = site.nodes[site.sim.membership.add()]
+    site.until(lambda: not newcomer.health_problems(), within_s=15)
+    [other] = {"node4", "node5"} - {removed}
+    for name, left in ((removed, [other]), (other, [])):
+        site.until(lambda: not site.sim.operator.busy)
+        site.sim.operator.request("placement", 0, RemoveMember(name), lambda _: None)
+        site.until(lambda name=name: site.leader(0) and name not in table_of(site).nodes)
+        site.run(1)
+        assert unreplaced(site) == left
+
+
 def test_a_newcomer_in_another_zone_replaces_nobody():
     site = new_site("abca", nodes=3)
     site.nodes["node3"].crash()
