@@ -157,4 +157,4 @@ def _load_tls_files(options: dict[str, str]) -> None:
     except OSError as error:
         raise ValueError(f"names a TLS file that cannot be loaded: {error.strerror}") from None
     except (TypeError, ValueError):
-        raise ValueError(f"has an invalid ssl_ option; check them, and {_ENCODE}") from None
+        raise ValueError("has an invalid ssl_ option; correct or remove it") from None

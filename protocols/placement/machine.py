@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -101,6 +101,20 @@ def endpoints_of(member: Member) -> tuple[str, str, str]:
     return member.client_endpoint, member.peer_endpoint, member.publish_endpoint
 
 
+class Vacancies(NamedTuple):
+    """Dead members, in the order of their deaths, and the fewer nodes that have joined since.
+
+    The cluster cannot know which of them a new node was meant to replace. So all stay listed until
+    there are enough replacements.
+    """
+
+    nodes: tuple[NodeId, ...] = ()
+    replacements: int = 0
+
+    def unreplaced(self) -> tuple[NodeId, ...]:
+        return self.nodes[: len(self.nodes) - self.replacements]
+
+
 class PlacementTable(StateMachine):
     """The state machine. `changes` is a local counter that wakes the plugin; it is not
     replicated."""
@@ -115,8 +129,7 @@ class PlacementTable(StateMachine):
         """The target while there are labels. It depends on where the partitions were before."""
         self.dead: tuple[NodeId, ...] = ()
         """The members that the placement does without; see `repair.py`."""
-        self.unreplaced: tuple[NodeId, ...] = ()
-        """The dead members whose place no other node has taken, in the order of their deaths."""
+        self.vacancies = Vacancies()
         self.control_index = 0
         self.changes = 0
         self._moment = Moment()
@@ -145,7 +158,7 @@ class PlacementTable(StateMachine):
             self._report(operation)
         elif isinstance(operation, RecordDead):
             self._record_dead(operation.nodes)
-            self.unreplaced = tuple(node for node in operation.unreplaced if node in self.dead)
+            self._record_vacancies(operation.unreplaced, operation.replacements)
         elif isinstance(operation, RecordLabels):
             self._label(operation.node, Labels(operation.zone, operation.avoids_leading))
         else:
@@ -326,6 +339,11 @@ class PlacementTable(StateMachine):
         if self.can_do_without(nodes):
             self.dead = tuple(node for node in self.nodes if node in nodes)
 
+    def _record_vacancies(self, nodes: Collection[NodeId], replacements: int) -> None:
+        listed = tuple(node for node in nodes if node in self.dead)
+        is_short = replacements < len(listed)
+        self.vacancies = Vacancies(listed, replacements) if is_short else Vacancies()
+
     def _label(self, node: NodeId, labels: Labels) -> None:
         known = {**self.labels, node: labels}
         self.labels = {n: known[n] for n in self.nodes if known.get(n, _NO_LABELS) != _NO_LABELS}
@@ -359,7 +377,7 @@ class PlacementTable(StateMachine):
                 del self.nodes[row.node]
                 self._label(row.node, _NO_LABELS)
                 self.dead = tuple(node for node in self.dead if node != row.node)
-                self.unreplaced = tuple(node for node in self.unreplaced if node != row.node)
+                self._record_vacancies(*self.vacancies)
 
     # --- the rest of a state machine ------------------------------------------------------------
 
@@ -375,8 +393,8 @@ class PlacementTable(StateMachine):
         )
         # The chunk ends with its last part that is in use, so that it is as in earlier releases.
         later: tuple[object, ...] = ()
-        if self.unreplaced:
-            later = self.labels, self.planned, self.dead, self.unreplaced
+        if self.vacancies.nodes:
+            later = self.labels, self.planned, self.dead, *self.vacancies
         elif self.dead:
             later = self.labels, self.planned, self.dead
         elif self.labels:
@@ -385,10 +403,10 @@ class PlacementTable(StateMachine):
 
     def restore(self, chunk: bytes) -> None:
         found, self.control_index, nodes, groups, *later = _decode(chunk)
-        unused: list[Any] = [{}, (), (), ()]
-        labels, planned, dead, unreplaced = *later, *unused[len(later) :]
+        unused: list[Any] = [{}, (), (), (), 0]
+        labels, planned, dead, unreplaced, replacements = *later, *unused[len(later) :]
         self.dead = tuple(dead)
-        self.unreplaced = tuple(unreplaced)
+        self.vacancies = Vacancies(tuple(unreplaced), replacements)
         self.labels = msgspec.convert(labels, dict[NodeId, Labels])
         self.planned = tuple(map(tuple, planned))
         self.found = msgspec.convert(found, CreatePartitions | None)
@@ -400,7 +418,7 @@ class PlacementTable(StateMachine):
 
     def check(self) -> None:
         assert list(self.nodes) == sorted(self.nodes)
-        assert all(node in self.dead for node in self.unreplaced), self.unreplaced
+        assert all(node in self.dead for node in self.vacancies.nodes), self.vacancies
         assert list(self.groups) == list(range(1, len(self.groups) + 1))
         for row in self.groups.values():
             assert row.nodes and len(set(row.nodes)) == len(row.nodes), row

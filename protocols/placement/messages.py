@@ -245,6 +245,7 @@ class RecordLabels(Internal, frozen=True, tag=19):
     avoids_leading: bool
 
 
+@since(9, "replacements")
 @since(9, "unreplaced")
 @since(8)
 class RecordDead(Internal, frozen=True, tag=20):
@@ -252,6 +253,8 @@ class RecordDead(Internal, frozen=True, tag=20):
 
     nodes: tuple[str, ...]
     unreplaced: tuple[str, ...] = ()
+    replacements: int = 0
+    """The two fields of `Vacancies`."""
 
 
 class Size(Message, frozen=True):

@@ -607,8 +607,8 @@ class PlacementPlugin(Replicated):
         records: list[Internal] = []
         if (joined or has_changed) and not verdict.delays_joins:
             records.append(RecordMembers(CONTROL, index, rows, tuple(map(endpoints_of, members))))
-        if verdict.dead != table.dead or verdict.unreplaced != table.unreplaced:
-            records.append(RecordDead(verdict.dead, verdict.unreplaced))
+        if verdict.dead != table.dead or verdict.vacancies != table.vacancies:
+            records.append(RecordDead(verdict.dead, *verdict.vacancies))
         if records:
             self._propose(-1, records)  # It has its own key, because a plan may be pending too.
             return True
@@ -684,7 +684,7 @@ class PlacementPlugin(Replicated):
         """This node's view of the placement, which may lag the leader's."""
         table = self._table()
         reported = self.port.moment(CONTROL).supports(features.BACKUP_REPORTS)
-        unreplaced = table.unreplaced if self._lists_unreplaced() else table.dead
+        unreplaced = table.vacancies.unreplaced() if self._lists_unreplaced() else table.dead
         return {
             "backup_timestamp_seconds": self._backup_time_s if reported else None,
             "partitions": len(table.groups),

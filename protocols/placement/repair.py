@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from ..records import NodeId
-from .machine import PlacementTable
+from .machine import PlacementTable, Vacancies
 
 REPLACED_AFTER_S = 3.0
 """The silence after which a newcomer replaces a member."""
@@ -29,7 +29,7 @@ RETURNED_AFTER_S = 1.0
 class Verdict(NamedTuple):
     dead: tuple[NodeId, ...]
     delays_joins: bool = False
-    unreplaced: tuple[NodeId, ...] = ()
+    vacancies: Vacancies = Vacancies()
 
 
 class Repair:
@@ -58,7 +58,7 @@ class Repair:
         verdict = self._judge(table, live, arriving, now)
         dead = [node for node in table.nodes if node in verdict.dead or node in lost]
         newcomers = [] if verdict.delays_joins else [node for node in arriving if node not in dead]
-        return Verdict(tuple(dead), verdict.delays_joins, _unreplaced(table, dead, len(newcomers)))
+        return Verdict(tuple(dead), verdict.delays_joins, _vacancies(table, dead, len(newcomers)))
 
     def review_before_version_9(
         self, table: PlacementTable, live: Collection[NodeId], joined: Sequence[NodeId], now: float
@@ -103,22 +103,18 @@ class Repair:
         return now - self._changed_at[node][1]
 
 
-def _unreplaced(
-    table: PlacementTable, dead: Sequence[NodeId], newcomers: int
-) -> tuple[NodeId, ...]:
-    """The unreplaced members once these are `dead`. Each node that arrives replaces the latest.
+def _vacancies(table: PlacementTable, dead: Sequence[NodeId], newcomers: int) -> Vacancies:
+    """The vacancies once these are `dead`. A dead joiner never had a place.
 
-    A member that was replaced and returns is such a node. A dead joiner never had a place.
-    The cluster cannot know which member a node was meant to replace. So if an unreplaced member is
-    removed while another counts as replaced, that one becomes unreplaced again.
+    A member that was replaced and returns counts as a newcomer. The removal of a listed member
+    uses up a replacement, because that was probably meant for it.
     """
     members = table.staying()
-    earlier = [node for node in table.unreplaced if node in dead]
+    before = table.vacancies
     new = [node for node in dead if node not in table.dead]
-    unreplaced = [node for node in (*earlier, *new) if node in members]
+    listed = [node for node in (*before.nodes, *new) if node in dead and node in members]
     returned = [node for node in members if node in table.dead and node not in dead]
-    arrivals = newcomers + sum(node not in table.unreplaced for node in returned)
-    removals = sum(node not in members for node in table.unreplaced)
-    replaced = [node for node in members if node in dead and node not in unreplaced]
-    unreplaced += replaced[::-1][:removals]
-    return tuple(unreplaced[: max(0, len(unreplaced) - arrivals)])
+    arrivals = newcomers + sum(node not in before.nodes for node in returned)
+    removals = sum(node not in members for node in before.nodes)
+    replacements = max(0, before.replacements - removals) + arrivals
+    return Vacancies(tuple(listed), replacements) if replacements < len(listed) else Vacancies()

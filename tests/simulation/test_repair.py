@@ -121,6 +121,29 @@ def test_one_newcomer_and_one_removal_leave_the_other_dead_member_unreplaced(rem
         assert unreplaced(site) == left
 
 
+def test_a_removal_revives_no_vacancy_that_was_filled_earlier(monkeypatch):
+    monkeypatch.setattr("coterie.bench.verification.simulation.membership.NODES_MAX", 6)
+    site = new_site("a" * 6, nodes=5, labelled=False, repair_s=1)
+    site.nodes["node5"].crash()
+    newcomer = site.nodes[site.sim.membership.add()]
+    site.until(lambda: not newcomer.health_problems(), within_s=15)
+    site.nodes["node4"].crash()
+    site.until(lambda: is_without(site, "node4") and not site.sim.operator.busy)
+    assert unreplaced(site) == ["node4"]
+    site.sim.operator.request("placement", 0, RemoveMember("node4"), lambda _: None)
+    site.until(lambda: site.leader(0) and "node4" not in table_of(site).nodes)
+    site.run(1)
+    assert unreplaced(site) == []
+
+
+def test_vacancies_are_in_the_snapshot():
+    table = table_of(new_site("a" * 6, labelled=False))
+    table.apply(Moment(), RecordDead(("node1", "node2"), ("node2", "node1"), replacements=1))
+    copy = PlacementTable()
+    copy.restore(*table.snapshot())
+    assert copy.vacancies == table.vacancies and copy.vacancies.unreplaced() == ("node2",)
+
+
 def test_a_newcomer_in_another_zone_replaces_nobody():
     site = new_site("abca", nodes=3)
     site.nodes["node3"].crash()
@@ -158,7 +181,7 @@ def test_a_removal_that_overtakes_the_verdict_keeps_three_copies():
     table = table_of(new_site("aaaa", labelled=False))
     table.apply(Moment(), RemoveMember("node4"))
     table.apply(Moment(), RecordDead(("node1",), unreplaced=("node1",)))
-    assert not table.unreplaced
+    assert not table.vacancies.nodes
     assert not table.dead and {len(row) for row in table.target()} == {3}
     assert table.apply(Moment(), AddMember("x", *["node1"] * 3)).code is Code.SETTINGS_DIFFER
 
@@ -280,7 +303,7 @@ def test_a_dead_member_is_unreplaced_until_a_node_joins_or_it_is_removed():
     site = lose_two_of_five()
     copy = PlacementTable()
     copy.restore(*table_of(site).snapshot())
-    assert copy.unreplaced == ("node1", "node2")
+    assert copy.vacancies.unreplaced() == ("node1", "node2")
     newcomer = site.sim.membership.add()
     site.until(lambda: newcomer in table_of(site).staying())
     site.run(3)
