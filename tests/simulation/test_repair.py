@@ -310,7 +310,10 @@ def test_a_dead_member_is_unreplaced_until_a_node_joins_or_it_is_removed():
     assert unreplaced(site) == ["node1"]
     site.remove("node1")
     site.until(lambda: "node1" not in table_of(site).nodes, step_s=0.001)
-    assert table_of(site).unreplaced == () and table_of(site).dead == ("node2",)
+    assert table_of(site).vacancies.unreplaced() == table_of(site).dead == ("node2",)
+    site.remove("node2")
+    site.until(lambda: "node2" not in table_of(site).nodes, step_s=0.001)
+    assert not table_of(site).vacancies.nodes
 
 
 def test_a_member_that_returns_fills_one_place():
