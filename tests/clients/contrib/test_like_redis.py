@@ -239,6 +239,8 @@ def test_limits(cluster, redis, monkeypatch, api, strategy, seed):
         cost = {} if method == "clear" else {"cost": rng.choice([1, 1, 1, 2, 4, 11])}
         actual, expected = both(method, user, **cost)
         assert actual is expected, (step, method, cost)
+        # In a window's first millisecond, Redis's storage says that it resets now.
+        age_redis(redis.client, 0.002)
         actual, expected = both("get_window_stats", user)
         assert repr(actual.remaining) == repr(expected.remaining), step
         assert actual.reset_time == pytest.approx(expected.reset_time, abs=SLACK_S), step
