@@ -32,13 +32,6 @@ TITLES = {
     "group_send": "Channels, `group_send` to 1,000 channels",
 }
 SECURE_TITLES = {"window": "puts", "end_to_end": "messages from put to ack"}
-MEASURED_ALONE = {
-    "end_to_end": "messages from put to ack",
-    "cache_modes": "the cache's targets",
-    "failover": "failover",
-    "cost_batches": "the cost per byte",
-    "workers": "Dramatiq and taskiq",
-}
 HTTP_TITLES = {
     "messages": "Messages from put to ack",
     "get": "Cache reads",
@@ -47,16 +40,7 @@ HTTP_TITLES = {
 
 
 def origin(results: Results) -> str:
-    later: dict[tuple[str, str], list[str]] = {}
-    for name, title in MEASURED_ALONE.items():
-        if (own := results.origins.get(name)) and own["commit"] != results.commit:
-            later.setdefault((own["commit"], own["machine"]), []).append(title)
-    lines = [f"The figures were measured at commit {results.commit}, on {results.machine}."]
-    lines += [
-        f"These are from commit {commit}, on {machine}: {', '.join(titles)}."
-        for (commit, machine), titles in later.items()
-    ]
-    return "\n".join(lines)
+    return f"The figures were measured at commit {results.commit}, on {results.machine}."
 
 
 def comparison(results: Results, names: Iterable[str], rivals: tuple[str, ...]) -> str:
@@ -107,21 +91,24 @@ def figures(run: Run, field: str = "ops_per_s", **where: str) -> list[float]:
 
 
 def targets(results: Results) -> str:
-    cache, one_leader = results.runs("cache_modes")
-    hits = f"{100 * median(figures(cache, 'hit_rate')):.0f} %"
+    cache = results.runs("cache_modes")[0]
+    local = f"{100 * median(figures(cache, 'hit_rate')):.0f} % served from the process's own copies"
     locks = [result["http"]["ops_per_s"] for result in results.rounds("http")]
     rows = (
         ("Lock operations over HTTP", 2_500, locks),
-        ("Messages put", 15_000, figures(results.runs("window")[0])),
+        ("Messages put into a queue", 15_000, figures(results.runs("window")[0])),
         ("Messages put, received and acked", 15_000, figures(results.runs("end_to_end")[0])),
-        (f"Cache operations, with {hits} local hits", 100_000, figures(cache, mode="durable")),
-        ("The same without replication", 100_000, figures(cache, mode="volatile")),
-        ("The same replicated, with one leader (not the default)", 100_000, figures(one_leader)),
+        (f"Operations on a replicated cache, {local}", 100_000, figures(cache, mode="durable")),
+        (f"Operations on a memory-only cache, {local}", 100_000, figures(cache, mode="volatile")),
     )
     return table(
         ("Per second", "Target", "Median (range)"),
         ((title, f"{target:,}", spread(rates)) for title, target, rates in rows),
     )
+
+
+def one_leader(results: Results) -> str:
+    return spread(figures(results.runs("cache_modes")[1]))
 
 
 def secure(results: Results) -> str:
@@ -159,6 +146,7 @@ def failover(results: Results) -> str:
 PARTS = {
     "origin": origin,
     "targets": targets,
+    "one_leader": one_leader,
     "secure": secure,
     "stores": stores,
     "queues": queues,

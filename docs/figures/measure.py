@@ -2,8 +2,9 @@
 
 Each round runs every set once, with new processes. So a figure's runs are minutes apart, and their
 range includes the drift of the machine. Without arguments it adds the runs that the file lacks, so
-an interrupted measurement can resume. All results in the file come from the same code and machine,
-apart from the sets whose tables name their own origin. `render.py` puts them into the manual.
+an interrupted measurement can resume. All results in the file come from the same code and machine.
+Only `site` and `aged`, whose tables name their own origin, are kept until you name them.
+`render.py` puts the results into the manual.
 """
 
 import itertools
@@ -47,10 +48,6 @@ def of(*commands: str) -> Set:
     return Set(commands)
 
 
-def alone(listed: Set) -> Set:
-    return listed._replace(has_own_origin=True)
-
-
 def with_and_without_keys(command: str) -> Set:
     return of(f"{command} --seconds 2", f"{command} --seconds 2 --secure")
 
@@ -69,18 +66,16 @@ QUEUE_ROWS = [name for name in TITLES if {"rabbitmq", "nats"} & {*WORKLOADS[name
 
 SETS = {
     "stores": compare(name for name in TITLES if name not in (*QUEUE_ROWS, *WORKER_ROWS)),
-    "workers": alone(compare(WORKER_ROWS)),
+    "workers": compare(WORKER_ROWS),
     "queues": compare(QUEUE_ROWS),
     "window": with_and_without_keys("queue --queues 1 --only window"),
-    "end_to_end": alone(with_and_without_keys("queue --queues 1 --only end_to_end")),
-    "cache_modes": alone(
-        of(
-            "cache --only headline --mode durable --mode volatile --repeat 1 --seconds 2",
-            "cache --only headline --one-leader --repeat 1 --seconds 2",
-        )
+    "end_to_end": with_and_without_keys("queue --queues 1 --only end_to_end"),
+    "cache_modes": of(
+        "cache --only headline --mode durable --mode volatile --repeat 1 --seconds 2",
+        "cache --only headline --one-leader --repeat 1 --seconds 2",
     ),
     "http": of(only("http --seconds 1.5", (n for n in http.WORKLOADS if n != "python_100"))),
-    "failover": alone(of(*(f"{FAILOVER} {name}" for name in ("lock", "queue", "cache")))),
+    "failover": of(*(f"{FAILOVER} {name}" for name in ("lock", "queue", "cache"))),
     "fleet": of("fleet --clients 200 --processes 4 --seconds 5"),
     "crowd": of("crowd --seconds 6"),
     "cost_paced": of(
@@ -88,11 +83,9 @@ SETS = {
         "cost --rate 150 --queues 96 --seconds 3 --nodes 9",
     ),
     "cost_processes": of("cost --processes 16 --seconds 2"),
-    "cost_batches": alone(
-        of(
-            "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
-            "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
-        )
+    "cost_batches": of(
+        "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
+        "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
     ),
     "site": Set(
         ("tests/clients/contrib/celery/test_celery_site.py -k steady",), has_own_origin=True
@@ -122,7 +115,7 @@ def machine() -> str:
 
 
 def results_to_extend(path: Path, names: tuple[str, ...]) -> dict[str, Any]:
-    """The stored results if they are of this code and machine, or else empty ones."""
+    """The stored results if they are of this code and machine, or else those with an origin."""
     if path.exists():
         stored: dict[str, Any] = json.loads(path.read_text())
         if stored["machine"] == machine() and has_code_of(stored["commit"]):
@@ -134,6 +127,9 @@ def results_to_extend(path: Path, names: tuple[str, ...]) -> dict[str, Any]:
                 f"{path} is from commit {stored['commit']} on {stored['machine']}; "
                 "name no set, to measure all of them again"
             )
+        kept = [name for name in stored["sets"] if name in SETS and SETS[name].has_own_origin]
+        origins = {name: stored["origins"][name] for name in kept}
+        return {**origin(), "origins": origins, "sets": {one: stored["sets"][one] for one in kept}}
     return {**origin(), "origins": {}, "sets": {}}
 
 

@@ -138,6 +138,9 @@ def test_a_set_that_names_its_own_origin_is_measured_alone(load, measure):
     page = load("render").rendered(measure.ROOT / "out.json")["docs/sizing.md"]
     assert f"The figures were measured at commit {old}" in page
     assert f"These figures were measured at commit {measure.origin()['commit']}" in page
+    assert invoke(measure).exit_code == 0 and not any(map(measure.is_test, measure.ran))
+    page = load("render").rendered(measure.ROOT / "out.json")["docs/sizing.md"]
+    assert page.count(f"These figures were measured at commit {old}") == 1  # `aged`
 
 
 def test_the_runs_of_a_figure_are_apart_and_four_are_too_few(load, measure):
