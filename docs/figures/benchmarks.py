@@ -136,7 +136,7 @@ def failover(results: Results) -> str:
         for run in results.runs("failover")
     )
     idle = results.runs("failover")[0].rounds[0].get("idle_near_caches")
-    beside = f" beside {idle:,} idle near caches" if idle else ""
+    beside = f" while {idle:,} idle clients hold cached copies" if idle else ""
     return (
         f"When a leader crashes{beside}, locks pause for {lock}, queues for {queue} and caches "
         f"for {cache}. Clients retry by themselves."
