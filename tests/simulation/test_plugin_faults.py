@@ -263,7 +263,10 @@ def test_an_expiry_that_removes_nothing_does_not_flood_the_log(monkeypatch):
 def test_a_snapshot_that_raises_fails_no_backup(monkeypatch):
     sim = Cluster(group=0)
     monkeypatch.setattr(Table, "snapshot", bug)
-    assert b"/journal/rows" in sim.call(ReadState(1, 0), plugin="placement")[0].data
+    # The command repeats its request while the leader reads the plugin's journal from disk.
+    *refusals, piece = (sim.call(ReadState(copy, 0), plugin="placement")[0] for copy in range(3))
+    assert refusals[0].code is Code.BUSY
+    assert b"/journal/rows" in piece.data
 
 
 @pytest.mark.parametrize("broken", [bug, lambda _: [bytes(2 << 20), "text"]])
