@@ -17,7 +17,7 @@ KEEPALIVE_S = 0.333
 
 QUIET_S = 3.0
 """The interval of keepalives while nothing changes, and the nodes push what does
-(`cluster/leader_watch.py`). It bounds the delay after a notification that was lost on a live
+(`locating/leader_watch.py`). It bounds the delay after a notification that was lost on a live
 connection."""
 
 QUIET_MAX_S = 24.0

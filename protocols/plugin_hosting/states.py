@@ -46,27 +46,30 @@ TRANSITIONS = (
         [STOPPED],
         Event.RETRIED.value,
         [LOADING],
-        "At once after a running plugin has raised, perhaps for lack of memory. Its calls wait."
-        " It has three such tries, and gets them back after a minute without a failure",
+        "The plugin has raised while it was running, perhaps only for lack of memory. The replica"
+        " loads it again at once, and its calls wait meanwhile. A plugin has three such tries,"
+        " and gets them back after a minute without a failure",
     ),
     Transition(
         [STOPPED],
         Event.RESYNC_ARRIVED.value,
         [RESYNCED],
-        "The replica has asked for it, because its data is wrong or its journal is full",
+        "The leader's state arrives in the log. The replica has asked for it, because the plugin's"
+        " data here is wrong or its journal is full",
     ),
     Transition(
         [RESYNCED],
         Event.RESUMED.value,
         [LOADING],
-        "Only if wrong data stopped the plugin, and this node has the code in force",
+        "The plugin had stopped for wrong data, which the resync has replaced, and this node has"
+        " the code in force. A plugin that stopped for another reason stays in RESYNCED",
     ),
     Transition(
         [RUNNING, READING, STOPPED],
         Event.RESTORED.value,
         [LOADING],
-        "A replica begins with an empty plugin. It loads it again once it has read its snapshot,"
-        " at a restart or from the leader",
+        "The replica has read a snapshot of its group, from its own disk at a restart or from the"
+        " leader. The snapshot's journal replaces the plugin's data",
     ),
 )
 
