@@ -193,8 +193,12 @@ def cache(
     mode: tuple[str, ...], baseline: str | None, repeat: int,
     secure: bool,
 ) -> None:  # fmt: skip
-    """Measure the cache: near hits, reads at a node, get_many, writes to shared lines, a contended
-    mix from several near caches, the headline workload, and repeated write-back writes."""
+    """Measure the cache's throughput and hit rates.
+
+    The workloads are near-cache hits, reads at a node, get_many, writes to keys that other clients
+    cache, a contended mix from several near caches, headline, and repeated write-back writes. In
+    headline, 64 tasks share one near cache and use 10,000 keys, with 2 % writes.
+    """
     runs = []
     modes = mode or (["durable"] if only else list(MODES))
     with (

@@ -238,8 +238,10 @@ def failover(
     durability: str,
     as_json: bool,
 ) -> None:
-    """Kill the leader repeatedly and show how long clients stall. For queues and caches, it is the
-    partition's leader."""
+    """Kill a temporary cluster's leader repeatedly and show how long clients stall.
+
+    With the queue or cache workload, it kills the leader of the partition that the tasks use.
+    """
 
     def progress(number: int, kill: Kill) -> None:
         if not as_json:

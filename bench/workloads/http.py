@@ -123,9 +123,13 @@ def measure_items(name: str, load: HttpLoad, seconds: float) -> Figures:
 def http(
     connections: int, seconds: float, at: str, only: tuple[str, ...], repeat: int, as_json: bool
 ) -> None:
-    """Measure HTTP: locks, ZeroMQ latency under half of their load, and messages and cache keys,
-    singly and in batches of 100. Without --only, messages and keys get a quarter of --seconds.
-    python_100 is messages_100 through the Python client, and runs only if it is named."""
+    """Measure locks, messages and cache keys over HTTP.
+
+    The locks workload also measures the latency of a ZeroMQ client while HTTP locks run at half of
+    their measured rate. Messages and keys are measured singly and in batches of 100. Without
+    --only, each of those workloads runs for a quarter of --seconds. python_100 is messages_100
+    through the Python client, and runs only if --only names it.
+    """
     names = only or OVER_HTTP
     items_s = seconds if only else seconds / 4
     with temporary_cluster("fsync") as cluster:

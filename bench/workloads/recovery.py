@@ -99,7 +99,10 @@ def measure(
 @options.durability
 @options.as_json
 def recovery(operations: int, backlog: int, body: int, durability: str, as_json: bool) -> None:
-    """Run many operations, kill the nodes and show how soon they serve again.
+    """Time a temporary cluster's restart after a crash.
+
+    The command starts its own cluster and runs many lock operations. It then kills and restarts the
+    nodes, and shows how soon they serve again.
 
     With --backlog, it also times the refill of an empty disk, a backup and its restore. That needs
     about eight times the backlog's size under TMPDIR.

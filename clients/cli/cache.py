@@ -116,7 +116,11 @@ def clear(name: str) -> None:
 @endpoints_option
 @click.argument("name")
 def delete_settings(name: str) -> None:
-    """Delete the settings and volatile keys of the cache NAME. Stop its users first."""
+    """Delete the settings and volatile keys of the cache NAME.
+
+    First stop the programs that use the cache, because a running client does not store its settings
+    again.
+    """
     with connected() as client:
         if not client.cache(name).delete_settings():
             raise Failed(f"the cache {name!r} has no settings; 'coterie cache ls' lists the caches")

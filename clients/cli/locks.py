@@ -42,8 +42,8 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
     """Run COMMAND while holding the lock NAME.
 
     COMMAND gets the fencing token in COTERIE_LOCK_TOKEN. Without COMMAND, print the token and hold
-    the lock until a signal arrives. If the lock is lost, or this process is terminated or killed,
-    COMMAND ends with all the processes that it has started.
+    the lock until a signal arrives, and then exit 0. If the lock is lost, or this process is
+    terminated or killed, COMMAND ends with all the processes that it has started.
 
     Exits with COMMAND's code, or 128 + n if signal n killed it. Other codes: 76 lock lost, 75 timed
     out, 69 no quorum, 64 usage error.

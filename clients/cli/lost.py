@@ -33,8 +33,9 @@ TIMEOUT_S = 60.0
 def lost(files: tuple[str, ...], give_up: bool, yes: bool, as_json: bool) -> None:
     """List the messages whose bodies no member has, by queue and file.
 
-    FILES limits it to these body files. Needs the admin role. Exits 69 if a member does not
-    respond, and 1 if --give-up kept a file.
+    FILES limits the command to these files, named as in the listing. Needs the admin role. Exits 69
+    if a member that may have a missing body does not respond. With --give-up, it stops and exits 1
+    at a file that has changed since the listing, or for which a member does not respond.
     """
     from ..lost_bodies import LostBodyClient
 

@@ -367,7 +367,8 @@ def redrive(name: str, ids: tuple[str, ...], cause: str | None) -> None:
 def discard(name: str, ids: tuple[str, ...], cause: str | None) -> None:
     """Delete the dead letters IDS of the queue NAME and print their count.
 
-    Exits 1 if one of them does not exist, or if none has the cause.
+    If one of IDS is not a dead letter, it deletes the others and exits 1. With --cause, it exits 1
+    if no dead letter has that cause.
     """
     if not ids and cause is None:
         raise WrongUsage("Missing argument 'IDS...'; give the dead letters' ids, or --cause")

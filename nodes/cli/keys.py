@@ -165,8 +165,8 @@ def rotate(step: str, paths: tuple[Path, ...], admin: bool) -> None:
     """Take the next step of a key rotation: prepare, then switch, then finish.
 
     PATHS are the directory written by `coterie init` and the users' key files. After each step,
-    copy the changed files to where they are used; nodes and clients reload them. A step can be
-    repeated, for instance with a file that was left out.
+    copy the changed files to where they are used; nodes and clients reload them. Until you take the
+    next step, you can repeat a step, for instance with a file that was left out.
     """
     found = [
         file

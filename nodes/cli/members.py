@@ -310,9 +310,9 @@ def wait_for_replication(
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
     Run it before you stop the next node, with the name of the one that you have started. It waits
-    for each NODE, dead or not. Any other member is excused, once its copies have moved, if it was
-    dead when the wait began or if a new node replaces it. A NODE that is no member has a minute to
-    join, and then the command exits 64.
+    for each NODE, dead or not. It can succeed without any other dead member whose copies have
+    moved, if that member was dead when the wait began or a new node has replaced it. If a NODE is
+    not a member and does not join within a minute, the command exits 64.
 
     It also waits through a loss of quorum. It does not wait for a move that only evens out the
     nodes and has no room. At the timeout it exits 69 if `coterie status` would fail, and otherwise

@@ -46,9 +46,10 @@ UNNAMED = ".rotating"
 def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     """Back up a running cluster to FILE (- for standard output).
 
-    Each group is saved at one point in time. The file holds all client data and session identities,
-    so protect it like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to
-    different clusters or a file of message bodies cannot be read.
+    Each Raft group is saved at its own point in time. Volatile keys and values in a Redis store
+    are left out. The file holds all other client data and the session identities, so protect it
+    like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to different
+    clusters or a file of message bodies cannot be read.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
         raise click.ClickException(f"{file} already exists; --force replaces it")
@@ -65,8 +66,8 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
 def rotate(directory: Path, keep: int, endpoints: str) -> None:
     """Save and verify a backup in DIR, then delete the oldest ones. For scheduled backups.
 
-    The files are named TIME-CLUSTER.backup. Those of another cluster id are never deleted. The
-    cluster's metrics show the time of the backup. Exits like `save`.
+    DIR must exist. The files are named TIME-CLUSTER.backup. Those of another cluster id are never
+    deleted. The cluster's metrics show the time of the backup. Exits like `save`.
     """
     began_s = int(time.time())
     with reading(directory), byte_bar() as progress:
@@ -180,7 +181,7 @@ def restore(
     """Create the data directories of a new cluster from the backup FILE (- for standard input).
 
     Fencing tokens continue above those of the saved cluster, and its sessions expire by their TTL.
-    The directory must be new or empty.
+    The directories are created in --data, which must be new or empty.
     """
     cluster = NewCluster(data, nodes, port, peers)
     with reading(data):

@@ -75,8 +75,10 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
 
 
 @click.command("chaos")
-@click.option("--minutes", default=1.0, show_default=True, type=click.FloatRange(0.01))
-@click.option("--nodes", type=click.IntRange(1, 9), help="[3, or 5 with --one-dead]")
+@click.option("--minutes", default=1.0, show_default=True, type=click.FloatRange(0.01),
+              help="Duration of the run.")  # fmt: skip
+@click.option("--nodes", type=click.IntRange(1, 9),
+              help="Number of nodes [3, or 5 with --one-dead].")  # fmt: skip
 @click.option(
     "--seed", type=click.IntRange(0), help="Seed for the mix and the fault order [random]."
 )
@@ -112,7 +114,8 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
               type=click.Choice(["embedded", "redis"]),
               help="With redis, it starts a primary, a replica and three sentinels.")  # fmt: skip
 @click.option("--data", type=ShellPath(file_okay=False),
-              help="Directory for node data [tmpfs].")  # fmt: skip
+              help="Where to put the nodes' temporary data "
+              "[TMPDIR, or tmpfs with namespaces].")  # fmt: skip
 @click.option("--failures", default="chaos-failures", show_default=True,
               type=ShellPath(file_okay=False),
               help="Where histories that fail are kept.")  # fmt: skip
@@ -135,7 +138,7 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
               help="Capped nodes that are 90 % full, 400 busy clients and one fault at a time. "
               "No other node may end.")  # fmt: skip
 @click.option("--node-memory", default="384MiB", show_default=True, callback=_node_memory,
-              metavar="SIZE", help="In a full site: the cap of each node.")  # fmt: skip
+              metavar="SIZE", help="In a full site: each node's memory cap.")  # fmt: skip
 @click.option("--zones", type=click.IntRange(3, 9),
               help="In a full site: spread the nodes over this many zones [none].")  # fmt: skip
 @click.option("--events", default="", callback=_some(tuple(EVENTS | SITE_EVENTS)), metavar="KIND,…",
@@ -171,16 +174,20 @@ def chaos(
 ) -> NoReturn:
     """Run real nodes and clients under faults and check the clients' histories.
 
-    Each run draws a mix of features from its seed. Flags marked [drawn] pin their part of it.
+    The seed chooses a mix of features, such as keys and link delays. To set one yourself, give its
+    option, which is marked "drawn".
 
     As root on Linux, each process gets its own network namespace. Otherwise the faults that need
     one are skipped and listed. Only failing histories are left on disk.
 
-    A strict run draws no mix and needs no root. Its nodes have keys unless --no-secure is given,
-    and keep their data in a temporary directory. From 15 minutes on, it also fails if memory,
-    descriptors or threads grow.
+    A strict run (--strict or --one-dead) uses default settings in place of a mix, and needs no
+    root. Its nodes have keys unless --no-secure is given. Their data is in a temporary directory,
+    which is under --data if you give that. Any error or loss fails the run. On Linux, with
+    --minutes 15 or more, so does a leak: growth in the memory, file descriptors or threads of the
+    nodes or clients.
 
-    A full site needs Linux, but no root. It keeps the logs of a failed run only with --failures.
+    A full site (--full-site) needs Linux, but no root. It keeps the logs of a failed run only if
+    you give --failures.
     """
     if seed is None:
         seed = random.SystemRandom().randrange(1_000_000)
