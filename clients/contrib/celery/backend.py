@@ -206,6 +206,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 on_interval()
             if not unfinished:  # Celery 5.4 also pauses after the last part
                 return
+            self._cluster.outbox.raise_failure()  # A part may never have been queued.
             if polled_at >= deadline:  # not the time now: parts may finish during a slow callback
                 raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
             pause = max(0.5 if interval is None else interval, len(unfinished) / READS_PER_S)

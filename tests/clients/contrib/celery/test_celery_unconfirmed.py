@@ -149,7 +149,7 @@ def test_a_publisher_that_waits_for_room_does_not_overtake_a_failure(url, monkey
     assert raised.value.task_ids == ("0", "1") and take_ids(queue) == []
 
 
-@pytest.mark.parametrize("call", ["publish", "get", "close"])
+@pytest.mark.parametrize("call", ["publish", "get", "group", "close"])
 def test_the_next_call_raises_a_refusal_once_and_names_the_tasks(url, caplog, call):
     app, cluster = open_app(url), cluster_at(url)
     connection = app.connection()
@@ -164,6 +164,7 @@ def test_the_next_call_raises_a_refusal_once_and_names_the_tasks(url, caplog, ca
     calls = {
         "publish": lambda: send(app, [8]),
         "get": lambda: app.AsyncResult("7").get(30),
+        "group": lambda: app.GroupResult("group", list(map(app.AsyncResult, "67"))).get(5),
         "close": connection.close,
     }
     with pytest.raises(PublishFailed, match="full") as raised:
