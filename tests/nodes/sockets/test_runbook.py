@@ -309,6 +309,21 @@ def test_restore_after_the_hosts_and_their_keys_are_lost(site):
     assert "kept" in site.run(peek)
 
 
+def test_data_outlives_its_lost_keys(site):
+    site.start()
+    site.run(
+        "coterie user add web --allow 'queue:jobs:write' --out web.key\n"
+        "coterie queue put jobs kept\n"
+        "for node in $NODES; do stop_node $node; done; rm -r cluster\n"
+        "coterie init --peers $PEERS --out cluster\n"
+        "for node in $NODES; do cp cluster/$node/* $node/etc/coterie; done\n"
+        "sed -i '/^cluster /d' web.key; grep '^cluster ' cluster/admin.key >> web.key"
+    )
+    from_all_nodes = SCRIPTS["Lost majority"].replace("for node in node1;", "for node in $NODES;")
+    site.run(from_all_nodes + SCRIPTS["Start the new cluster"])
+    assert "kept" in site.run("coterie queue peek jobs --keys web.key")
+
+
 def test_a_step_without_effect_fails_and_loses_nothing(site):
     site.start()
     site.run("coterie snapshot save before-upgrade.backup\n" + SCRIPTS["Restore"])
