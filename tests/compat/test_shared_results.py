@@ -1,10 +1,8 @@
 """Processes of earlier releases share a cache of memoized results with today's."""
 
-import os
-import subprocess
-import sys
-
 import pytest
+
+from support.releases import Installation
 
 pytestmark = pytest.mark.slow
 
@@ -33,14 +31,13 @@ with coterie.Client(sys.argv[1]) as client:
 
 
 @pytest.fixture
-def call(cluster, name, old_source):
+def call(cluster, name, old_source, tmp_path):
+    old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")
+
     def call(is_old, *prices):
-        environment = dict(os.environ)
-        if is_old:
-            environment["PYTHONPATH"] = str(old_source)
-        arguments = [",".join(cluster.endpoints), name, *map(str, prices)]
-        command = [sys.executable, "-P", "-W", "error::RuntimeWarning", "-c", PROGRAM, *arguments]
-        return subprocess.check_output(command, env=environment, text=True, timeout=60).strip()
+        arguments = [",".join(cluster.endpoints), name, *prices]
+        installation = old if is_old else new
+        return installation.run("-W", "error::RuntimeWarning", "-c", PROGRAM, *arguments).strip()
 
     return call
 
