@@ -231,7 +231,9 @@ class UnprintableError(Exception):
 @pytest.mark.parametrize(
     ("ack_type", "error"), [("manual", ValueError), ("when_saved", UnprintableError)]
 )
-def test_a_retry_counts_with_manual_acks_and_with_any_error(broker, ack_type, error):
+def test_a_retry_counts_with_manual_acks_and_with_any_error(broker, caplog, ack_type, error):
+    # taskiq 0.12.5 logs the error's text. Unlike Python's handlers, pytest's raises if that fails.
+    caplog.set_level("CRITICAL", logger="taskiq")
     broker.add_middlewares(SimpleRetryMiddleware())
 
     @broker.task("flaky", retry_on_error=True)
