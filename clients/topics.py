@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
@@ -152,8 +152,9 @@ class AsyncSubscription:
             self._closed = True
             self._channel.submit_soon(UnsubscribeRequest(subscriber=self._subscriber))
 
-    def __del__(self) -> None:
-        if not sys.is_finalizing():
+    # Bound as a default, because Python may have cleared the module's names by then.
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():
             with contextlib.suppress(AttributeError):  # `__init__` was interrupted
                 self._close()
 

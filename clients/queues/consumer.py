@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -119,7 +120,10 @@ class AsyncMessages:
             Unsubscribe(key=sub.name, defaults=sub.defaults, subscription=sub)
         )
 
-    def __del__(self) -> None:
+    # Bound as a default, because Python may have cleared the module's names by then.
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return
         sub = getattr(self, "_subscription", None)  # missing if __init__ was interrupted
         if sub is not None and sub.stream is not None and not sub.ended:
             self._end()

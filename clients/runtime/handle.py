@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 import warnings
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
@@ -73,8 +74,9 @@ class Handle:
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.driver.recalled = LastSeen(*state["last_seen"])
 
-    def __del__(self) -> None:
-        if sys.is_finalizing():
+    # Bound as a default, because Python may have cleared the module's names by then.
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
             return
         forks.check()
         driver = getattr(self, "driver", None)  # missing if __init__ was interrupted

@@ -92,6 +92,19 @@ def test_a_child_has_its_own_session_and_leaves_the_parents_alone(cluster, name,
     assert code == 0 and "Traceback" not in errors, errors
 
 
+def test_objects_that_outlive_their_modules_end_without_an_error(cluster, name):
+    source = f"""
+queue = c.queue({name!r})
+queue.put(b"job")
+messages = iter(queue)
+next(messages).ack()
+os.kept = c, messages, c.topic({name!r}).subscribe()  # Python clears `os` after coterie's modules.
+sys.kept = dict(sys.modules)  # It clears only modules that something still refers to.
+"""
+    code, _, errors = ended(user_program(cluster.endpoints, source))
+    assert code == 0 and "Exception ignored" not in errors, errors
+
+
 @pytest.mark.parametrize("kind", [coterie.Client, coterie.AsyncClient])
 def test_named_objects_can_be_pickled(kind):
     client = kind("tcp://127.0.0.1:1", name="web")
