@@ -298,7 +298,7 @@ class Report(Section, frozen=True):
     lock: Locks = Locks()
     queue: Queues = Queues()
     mesi: Caches = Caches()
-    topic: Topics = Topics()
+    topic: Topics = msgspec.field(default=Topics(), name="_topic")
 
     @property
     def control(self) -> Replica:

@@ -2,8 +2,12 @@
 
 import copy
 import json
+import typing
 
+import msgspec
 import pytest
+
+from coterie.nodes.admin.report import Report, Section, TopicCounts, decode
 
 from support.recorded_reports import UNRELEASED, load, outputs
 from support.releases import PREVIOUS, RELEASES
@@ -35,3 +39,40 @@ def test_the_fields_of_a_later_release_pass_through():
         sent = later["Describe"][node["endpoint"]]
         exact = sent | {"cluster": f"{sent['cluster']:016x}"}
         assert json.dumps(node["status"]) == json.dumps(exact)
+
+
+def sections_in(kind):
+    if isinstance(kind, type) and issubclass(kind, Section):
+        return [kind]
+    return [section for argument in typing.get_args(kind) for section in sections_in(argument)]
+
+
+def declared_fields(section):
+    for field in msgspec.structs.fields(section):
+        yield f"{section.__name__}.{field.name}"
+        for inner in sections_in(field.type):
+            yield from declared_fields(inner)
+
+
+def reported_fields(decoded, sent):
+    if isinstance(decoded, Section):
+        for field in msgspec.structs.fields(decoded):
+            if field.encode_name in sent:
+                yield f"{type(decoded).__name__}.{field.name}"
+                yield from reported_fields(getattr(decoded, field.name), sent[field.encode_name])
+    elif isinstance(decoded, dict):
+        yield from reported_fields(list(decoded.values()), list(sent.values()))
+    elif isinstance(decoded, list):
+        for pair in zip(decoded, sent, strict=True):
+            yield from reported_fields(*pair)
+
+
+def test_nodes_report_every_declared_field():
+    """A field with a wrong name would always have its default, and raise no error."""
+    reported = set()
+    for scene in load(UNRELEASED, "scenes").values():
+        for sent in scene["Describe"].values():
+            reported.update(reported_fields(decode(sent), sent))
+    in_no_scene = {"Queues.outdated", "Replica.key_window_s", "Snapshot.bytes"}
+    in_no_scene.update(declared_fields(TopicCounts))
+    assert set(declared_fields(Report)) - reported == {"Report.json", *in_no_scene}
