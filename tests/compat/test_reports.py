@@ -7,7 +7,7 @@ import typing
 import msgspec
 import pytest
 
-from coterie.nodes.admin.report import Report, Section, TopicCounts, decode
+from coterie.nodes.admin.report import Report, Section, decode
 
 from support.recorded_reports import UNRELEASED, load, outputs
 from support.releases import PREVIOUS, RELEASES
@@ -74,5 +74,4 @@ def test_nodes_report_every_declared_field():
         for sent in scene["Describe"].values():
             reported.update(reported_fields(decode(sent), sent))
     in_no_scene = {"Queues.outdated", "Replica.key_window_s", "Snapshot.bytes"}
-    in_no_scene.update(declared_fields(TopicCounts))
     assert set(declared_fields(Report)) - reported == {"Report.json", *in_no_scene}
