@@ -101,8 +101,7 @@ class CoterieScheduleSource(ScheduleSource):
         await Patience(in_worker()).call_async(lambda: cache.set(key(schedule.schedule_id), data))
 
     async def delete_schedule(self, schedule_id: str) -> None:
-        cache = self._cluster.cache(self.name)
-        await Patience(in_worker()).call_async(lambda: cache.delete(key(schedule_id)))
+        await self._cluster.cache(self.name).delete(key(schedule_id))
 
     async def get_schedules(self) -> list[ScheduledTask]:
         """Waits out an outage. After an error, the scheduler would drop these for a minute."""

@@ -175,31 +175,6 @@ def test_only_a_single_run_is_deleted_once_it_is_sent(url, client, namespace):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("in_worker", [True, False])
-def test_only_a_worker_waits_out_an_outage_to_delete_a_schedule(url, monkeypatch, in_worker):
-    schedule = ScheduledTask(task_name="task", labels={}, args=[], kwargs={}, interval=5)
-    errors = [coterie.Unavailable("no leader")]
-    delete = coterie.AsyncCache.delete
-
-    async def delete_after_the_outage(cache, key):
-        if errors:
-            raise errors.pop()
-        return await delete(cache, key)
-
-    monkeypatch.setattr(coterie.AsyncCache, "delete", delete_after_the_outage)
-    monkeypatch.setattr(stores, "in_worker", lambda: in_worker)
-
-    async def main():
-        source = CoterieScheduleSource(url)
-        await source.add_schedule(schedule)
-        with contextlib.nullcontext() if in_worker else pytest.raises(coterie.Unavailable):
-            await source.delete_schedule(schedule.schedule_id)
-        assert await source.get_schedules() == ([] if in_worker else [schedule])
-        await source.shutdown()
-
-    asyncio.run(main())
-
-
 def test_a_busy_worker_gives_back_the_rest_of_its_batch(broker, queue):
     go, ran = asyncio.Event(), []
 
