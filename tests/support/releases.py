@@ -18,6 +18,7 @@ RELEASES = {
     "cee929fc": 6,
     "d047d2ed": 7,
     "635a6bf4": 8,
+    "7f05062f": 9,
 }
 """The cluster version of each released commit."""
 
@@ -28,7 +29,7 @@ BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
 USER_UPDATES_SINCE = 5
-APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 9)))
+APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 10)))
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
