@@ -140,9 +140,13 @@ class Client:
         """Return a semaphore that raises ValueError if released more often than acquired."""
         return Semaphore(self._impl.bounded_semaphore(name, value))
 
-    def event(self, name: str, *, durable: bool = False) -> Event:
-        """Return an event. It resets once every session that used it has ended, unless it was set
-        through a `durable` object: then it stays set until `clear`."""
+    def event(self, name: str, *, durable: bool | None = None) -> Event:
+        """Return an event. Once set, it stays set until `clear`, or until the cluster forgets it to
+        make room, which takes at least 50,000 newer events.
+
+        With `durable=True`, the cluster never forgets it. With `durable=False`, it resets once
+        every session that used it has ended.
+        """
         return Event(self._impl.event(name, durable=durable))
 
     def barrier(self, name: str, parties: int, *, timeout: Duration | None = None) -> Barrier:

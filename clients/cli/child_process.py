@@ -28,6 +28,8 @@ PASSED_ON = (
     signal.SIGUSR2,
 )
 LOST = 76
+LOCK_DELAY_S = supervisor.KILL_AFTER_S + 1
+"""A command may run on after its lock is lost, so the next holder waits until it is killed."""
 
 
 class Signalled(BaseException):

@@ -48,13 +48,13 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
     Exits with COMMAND's code, or 128 + n if signal n killed it. Other codes: 76 lock lost, 75 timed
     out, 69 no quorum, 64 usage error.
     """
-    from .child_process import Guard, Signalled
+    from .child_process import LOCK_DELAY_S, Guard, Signalled
 
     client_timeout = TIMEOUT_S if timeout is None else min(TIMEOUT_S, max(timeout, CONNECT_S))
     guard = Guard(command)
     try:
         with guard.signals(), connected(client_timeout) as client:
-            wanted = client.lock(name, shared=shared)
+            wanted = client.lock(name, shared=shared, lock_delay=LOCK_DELAY_S if command else 0)
             is_held = wanted.locked()  # fails if there is no leader; acquire would wait
             if not command and name in locks.commands:
                 note(f"{name!r} is a lock's name here; did you mean 'coterie locks {name}'?")

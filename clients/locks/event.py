@@ -29,11 +29,12 @@ class AsyncEvent(Named):
     ```
     """
 
-    def __init__(self, channel: Channel, name: str, durable: bool = False) -> None:
+    def __init__(self, channel: Channel, name: str, durable: bool | None = None) -> None:
         check_name(name, "event")
         self.name = name
         self._channel = channel
-        self._durable = check_flag("durable", durable)
+        self._is_kept = durable is None
+        self._durable = durable is not None and check_flag("durable", durable)
         channel.driver.state(Holdings)  # which notes the events that are set
 
     async def is_set(self) -> bool:
@@ -42,7 +43,7 @@ class AsyncEvent(Named):
 
     async def set(self) -> None:
         """Set the event. All current waiters wake, even if it is cleared right away."""
-        await self._state(SetEvent(self.name, self._durable))
+        await self._state(SetEvent(self.name, self._durable, self._is_kept))
 
     async def clear(self) -> None:
         """Unset the event, so that later calls to `wait` block."""

@@ -50,7 +50,7 @@ class Holdings(ClientState):
     def on_coordination(self, operation: Message) -> None:
         if type(operation) is ClearEvent:
             self._signalled.discard((SetEvent, operation.name))
-        elif (type(operation) is SetEvent and not operation.durable) or (
+        elif (type(operation) is SetEvent and not (operation.durable or operation.kept)) or (
             type(operation) is ReleasePermits and not operation.permits
         ):
             overflow = len(self._signalled) >= SIGNALLED_MAX

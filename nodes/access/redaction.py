@@ -16,10 +16,13 @@ from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure, Plugin
 from ...protocols.plugin_hosting.faults import without_words
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
-from ...protocols.users.rules import LOCK, READ, Rights
+from ...protocols.users.rules import CACHE, LOCK, METRICS, READ, Rights, Rule, parse_rule
 
 _CONTROL_PLUGINS = ("session", "placement", "lock", "coordination")
 """Every user sees their totals."""
+
+_MEASURED = ("queue", "topic", CACHE)
+"""The kinds that a rule for metrics covers. Their status has names and figures, but no content."""
 
 HIDDEN = "<hidden>"
 """Stands for a lock in a deadlock cycle, whose edges the client needs to find the victim."""
@@ -32,6 +35,7 @@ def redact_status(
     if rights.user.admin:
         return status
     shown = without_plugin_errors(status)
+    rights = _with_metrics(rights, plugins)
     for plugin in plugins:
         if plugin.name in status and plugin.name not in _CONTROL_PLUGINS:
             shown[plugin.name] = _section(rights, policy_of(plugin), status[plugin.name])
@@ -46,6 +50,15 @@ def redact_status(
         uses = [redact_use(rights, use) for use in msgspec.convert(limits, list[Use])]
         shown["process"] = {**shown["process"], "limits": msgspec.to_builtins(uses)}
     return shown
+
+
+def _with_metrics(rights: Rights, plugins: Sequence[Plugin]) -> Rights:
+    """For a status only, a rule for metrics counts as the rules to read what it measures."""
+    patterns = [rule.pattern for rule in map(parse_rule, rights.user.rules) if rule.kind == METRICS]
+    if not patterns or any(policy_of(plugin).kind == METRICS for plugin in plugins):
+        return rights  # The rules for a plugin of that name must not show anything else.
+    added = tuple(str(Rule(kind, pattern, READ)) for kind in _MEASURED for pattern in patterns)
+    return Rights(replace(rights.user, rules=rights.user.rules + added))
 
 
 def without_plugin_errors(status: dict[str, Any]) -> dict[str, Any]:

@@ -1,16 +1,20 @@
 """The /lock routes.
 
-Acquiring is idempotent per session, so a caller can retry at any node. A caller that disconnects
-leaves behind neither a wait nor a lock that it did not receive.
+Requests exclude each other even within one session. Only a request with the same Idempotency-Key is
+a repeat, at any node. A caller that disconnects leaves behind neither a wait nor a lock that it did
+not receive.
 """
 
 from __future__ import annotations
 
+import hashlib
+import os
 from typing import Annotated
 
 import msgspec
 
-from ...protocols.lock.messages import LockState
+from ...protocols.lock.messages import REQUEST_ID_BYTES, LockState
+from . import paths
 from .cluster import Cluster
 from .errors import HttpError
 from .openapi import name_parameter, query
@@ -90,26 +94,27 @@ class LockRoutes:
         states = await self._cluster.locks(given.get("prefix", ""), given.get("after", ""))
         return Response(LockList([_lock(state) for state in states.locks], states.more))
 
-    @route("GET /lock/{name}", Lock, NAME)
+    @route("GET /lock/{name}", Lock, NAME, errors=[404])
     async def get(self, request: Request) -> Response:
         """Get a lock's holders and waiters."""
-        states = await self._cluster.lock(request.name)
-        found = states.locks[0] if states.locks else LockState(request.name, False, 0, (), ())
+        name = _name(request)
+        states = await self._cluster.lock(name)
+        found = states.locks[0] if states.locks else LockState(name, False, 0, (), ())
         return Response(_lock(found))
 
     @route("POST /lock/{name}", LockTaken, NAME, body=LockBody, errors=[404, 409])
     async def acquire(self, request: Request) -> Response:
-        """Acquire a lock; a session that already holds it gets the same token."""
-        name, body = request.name, request.json(LockBody)
+        """Acquire a lock. Only a repeat with the same Idempotency-Key gets the same grant."""
+        name, body = _name(request), request.json(LockBody)
         if body.session is None and body.transaction is not None:
             text = '"transaction" requires the "session" that POST /transaction returned'
             raise HttpError(400, "BadRequest", text)
         async with self._sessions.session_for(request, body.session, body.ttl) as session:
-            return await self._acquire(name, body, session)
+            return await self._acquire(name, body, session, _request_id(request))
 
-    async def _acquire(self, name: str, body: LockBody, session: Session) -> Response:
+    async def _acquire(self, name: str, body: LockBody, session: Session, request_id: bytes) -> Response:
         begin = self._cluster.acquire if body.timeout else self._cluster.try_acquire
-        acquisition = begin(session.principal, name, body.shared, body.transaction or 0)
+        acquisition = begin(session.principal, name, body.shared, body.transaction or 0, request_id)
         try:
             token = await acquisition.granted(body.timeout or ONCE_S)
         except BaseException:
@@ -137,6 +142,18 @@ class LockRoutes:
             self._sessions.principal(given["session"]), name, number, request
         )
         return Response(LockReleased())
+
+
+def _name(request: Request) -> str:
+    """A release does without this check, because it fails for a lock that is not held."""
+    return paths.nested_name(request.target.rest, paths.LOCK_VERBS, status=404)
+
+
+def _request_id(request: Request) -> bytes:
+    """The body does not count, because a repeat may have a shorter timeout."""
+    if key := request.idempotency_key():
+        return hashlib.blake2b(key.encode(), digest_size=REQUEST_ID_BYTES).digest()
+    return os.urandom(REQUEST_ID_BYTES)
 
 
 def operation_number(text: str, what: str) -> int:

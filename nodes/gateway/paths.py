@@ -21,6 +21,13 @@ _STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _DOTS = frozenset((".", ".."))
 PARAMETERS_MAX = 16
 
+LOCK_VERBS = frozenset(
+    "acquire lock trylock try take obtain claim hold wait shared exclusive release unlock free"
+    " extend renew refresh keepalive heartbeat status holder holders owner".split()
+)
+KEY_VERBS = frozenset("get set put delete del ttl expire touch incr increment decr cas".split())
+_LEADING_VERBS = frozenset(("acquire", "release", "unlock"))
+
 
 class Target(msgspec.Struct, frozen=True):
     """`resource` is the first path segment. `rest` is the first path parameter, undecoded."""
@@ -39,6 +46,23 @@ def name(raw: str) -> str:
             "control characters or the segments . and .."
         )
         raise HttpError(400, "BadName", text)
+    return decoded
+
+
+def nested_name(raw: str, verbs: frozenset[str], status: int) -> str:
+    """Like `name`, for one that may have plain slashes. Raises `HttpError` with `status` if the
+    path looks like a guessed route, such as /lock/report/acquire or /lock/report/."""
+    decoded = name(raw)
+    if "/" in raw:
+        first, *_, last = raw.lower().split("/")
+        is_verb = last.replace("-", "").replace("_", "") in verbs
+        if not first or not last or is_verb or (first in _LEADING_VERBS and first in verbs):
+            text = (
+                "no such route: the method says what to do, and only a name follows, without a"
+                f" verb or a stray slash. If you mean the name {quote_name(decoded)}, write its"
+                " slashes as %2F"
+            )
+            raise HttpError(status, "NotFound" if status == 404 else "BadName", text)
     return decoded
 
 

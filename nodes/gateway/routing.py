@@ -3,7 +3,9 @@
 A resource is one module with the routes under one first path segment; `server.py` lists them. A
 handler's `@route` declaration gives its checks and its OpenAPI operation, so the two agree.
 
-A name may contain slashes. Paths are matched before percent-decoding, so any name can be expressed.
+Paths are matched before percent-decoding, so any name can be expressed. A slash in a name is written
+as %2F, or a guessed route such as /queue/jobs/put would act on another name. Only a lock's name and
+a cache's key may have plain slashes (`paths.nested_name`).
 """
 
 from __future__ import annotations
@@ -17,7 +19,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...clients.config import parsing
 from ...protocols.users.rules import NODE, Rights
 from . import json_text, paths
 from .errors import HttpError
@@ -30,6 +31,13 @@ BINARY_BYTES_MAX = 1024 * 1024
 BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
 """It holds the largest message or value in base64."""
 KEY = re.compile(r"[ -~]{1,255}")
+_GUARDS = {
+    prefix + header.lower().replace("-", separator): header
+    for header in ("Idempotency-Key", "If-Match", "If-None-Match")
+    for prefix in ("", "x-")
+    for separator in ("-", "_", "")
+}
+"""The headers that guard a write, by their likely spellings in lower case."""
 
 
 class Response(msgspec.Struct, frozen=True):
@@ -61,12 +69,6 @@ class Request(msgspec.Struct, frozen=True):
     """Holds only parameters that the route declares."""
     template: str = ""
     """The path of its route."""
-
-    def warning_of(self, *durations: str) -> dict[str, str]:
-        """The response header for a doubtful unit in one of these parameters."""
-        if self.query and any(parsing.has_capital_m(self.query.get(d, "")) for d in durations):
-            return {"Warning": f'299 - "{parsing.CAPITAL_M}"'}
-        return {}
 
     @property
     def name(self) -> str:
@@ -111,8 +113,8 @@ class Route:
     """One method on one path. What follows from its fields is computed once, not per request.
 
     - `path`: a literal path, or "/resource" followed by "/{name}", "/{name}/verb",
-      "/{name}/{message}/verb", "/{name}/{message}" or "/{name}/{key}". The last two end with the
-      whole rest of the path.
+      "/{name}/{message}/verb", "/{name}/{message}" or "/{name}/{key}". A lock's name and a key are
+      the whole rest of the path.
     - `returns`, `errors`: the content of each successful status, and the error statuses besides
       those that every route, or every route with a body, has.
     - `parameters`: from `openapi.parameter`.
@@ -162,6 +164,21 @@ class Route:
                 raise HttpError(400, "BadRequest", f"unknown query parameter {name!r}")
         return found
 
+    @cached_property
+    def _takes_conditions(self) -> bool:
+        return any(known["name"] == "If-Match" for known in self.parameters)
+
+    def check_headers(self, headers: Mapping[str, str]) -> None:
+        """Raises `HttpError` for a header that should guard a write, but would be ignored."""
+        for name in headers:
+            meant = _GUARDS.get(name.lower())
+            if meant is None:
+                continue
+            if meant != "Idempotency-Key" and not self._takes_conditions:
+                raise HttpError(400, "BadRequest", f"only /cache/NAME/KEY takes {meant}")
+            if meant not in headers:
+                raise HttpError(400, "BadRequest", f"write the header {name} as {meant}")
+
     @property
     def resource(self) -> str:
         """The first segment of its path."""
@@ -174,14 +191,16 @@ class Route:
         words = rest.partition("/")[2]
         if not brace:
             parameters = "()()"
-        elif not words:
+        elif self.resource == "lock":
             parameters = "(.*)()"
+        elif not words:
+            parameters = "([^/]*)()"
         elif words in ("{key}", "{message}"):
             parameters = "([^/]+)/(.+)"
         elif words.startswith("{"):
-            parameters = "(.+)/([^/]*)/" + re.escape(words.partition("/")[2])
+            parameters = "([^/]+)/([^/]*)/" + re.escape(words.partition("/")[2])
         else:
-            parameters = "(.+)/()" + re.escape(words)
+            parameters = "([^/]+)/()" + re.escape(words)
         return re.compile(re.escape(literal) + parameters, re.DOTALL)
 
 
@@ -189,8 +208,7 @@ class Router:
     """Finds the route of a request."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
-        # Longest paths first, or a verb would be read as part of the name.
-        self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
+        self._routes = routes
         self._candidates: dict[tuple[str, str], list[Route]] = {}
         for one in self._routes:
             # For HEAD, `Reply` leaves the body out.
@@ -214,10 +232,17 @@ class Router:
         path = target.partition("?")[0]
         methods = {one.method: None for one in self._routes if one.pattern.fullmatch(path)}
         if not methods:
-            return HttpError(404, "NotFound", "no such route; GET /openapi.json lists the routes")
+            return HttpError(404, "NotFound", f"no such route; {self._advice(path)}")
         allowed = ", ".join(methods).replace("GET", "GET, HEAD")
         text = f"{method[:32]} is not allowed on this path; use {allowed}"
         return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
+
+    def _advice(self, path: str) -> str:
+        resource = path[1:].partition("/")[0]
+        named = {one.path: None for one in self._routes if one.path.startswith(f"/{resource}/{{")}
+        if not named:
+            return "GET /openapi.json lists the routes"
+        return f"use {', '.join(named)}, and write a slash within a name as %2F"
 
 
 def route(

@@ -78,11 +78,10 @@ class SessionRoutes:
         ttl_s = await self._cluster.keep_alive(self.principal(session))
         return Response(SessionOpened(session, ttl_s))
 
-    @route("DELETE /session/{id}", SessionEnded, ID)
+    @route("DELETE /session/{id}", SessionEnded, ID, errors=[404])
     async def end(self, request: Request) -> Response:
         """End a session and release its locks."""
-        if principal := principals.client_of(request.target.rest):
-            await self._cluster.end_session(principal)
+        await self._cluster.end_session(self.principal(request.target.rest))
         return Response(SessionEnded())
 
     def session_for(
@@ -92,6 +91,9 @@ class SessionRoutes:
         key = request.idempotency_key()
         if given is None:
             return self._new_session(request, key, ttl_s, name)
+        if ttl_s != TTL_S:  # Generated clients always send the default.
+            text = '"ttl" is for a new session, and cannot change the given "session"; omit one'
+            raise HttpError(400, "BadRequest", text)
         return nullcontext(Session(given, self.principal(given), private=False, ttl_s=ttl_s))
 
     @asynccontextmanager

@@ -27,6 +27,8 @@ class Cause(StrEnum):
     VERSION_MISMATCH = "version_mismatch"
     PLUGIN_FAULT = "plugin_fault"
     PLUGIN_MISSING = "plugin_missing"
+    # Only in `/health`: the cluster is fine, but a load balancer must avoid the node.
+    LEAVING = "leaving"
     # Only visible across nodes.
     UNAVAILABLE = "unavailable"
     MAJORITY_LOST = "majority_lost"
@@ -140,6 +142,10 @@ def describe_groups(groups: list[int]) -> str:
     if len(groups) > 2 and groups == list(range(groups[0], groups[-1] + 1)):
         return f"groups {groups[0]} to {groups[-1]}"
     return f"group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
+
+
+def leaving(node: str) -> Reason:
+    return Reason(Cause.LEAVING, f"{node} is being removed", "send requests to the other nodes")
 
 
 def disk_full(node: str) -> Reason:

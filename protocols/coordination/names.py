@@ -109,5 +109,5 @@ class Names:
         if primitive.kind == SEMAPHORE:
             held = sum(map(len, self._store.held.get(key, {}).values()))
             return primitive.free + held == primitive.size
-        durable = primitive.kind == EVENT and primitive.name in self._store.durable_events
-        return durable or not primitive.flag
+        stays_set = primitive.kind == EVENT and self._store.stays_set(primitive.name)
+        return stays_set or not primitive.flag

@@ -156,8 +156,14 @@ class Signals:
             if not prefixes.admits(name, len(durable), DURABLE_EVENTS_MAX, has_reserve):
                 return DURABLE_EVENTS_FULL
         result = self._flag_event(moment, name, flag=True)
-        if operation.durable and not isinstance(result, Failure):
+        if isinstance(result, Failure):
+            return result
+        if operation.durable:
             self._store.set_durable(name)
+        elif operation.kept and name not in durable:
+            self._store.kept_events.use(name)
+            for forgotten in self._store.kept_events.to_forget():
+                self._store.clear_event(forgotten)
         return result
 
     def clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
@@ -166,14 +172,11 @@ class Signals:
         if not (is_at_limit and moment.supports(features.RESERVES)):
             return result
         # Clearing makes room, so it goes ahead without making the session a user.
-        key, primitives = (EVENT, operation.name), self._store.primitives
-        if key in primitives:
-            primitives[key] = replace(primitives[key], flag=False)
-        self._store.clear_durable(operation.name)
-        return self.event_state(key)
+        self._store.clear_event(operation.name)
+        return self.event_state((EVENT, operation.name))
 
     def _join_event(self, moment: Moment, name: str) -> Primitive | Failure:
-        new = Primitive(EVENT, name, flag=name in self._store.durable_events)
+        new = Primitive(EVENT, name, flag=self._store.stays_set(name))
         return self._names.join(moment, (EVENT, name), new)
 
     def _flag_event(self, moment: Moment, name: str, flag: bool) -> Result:
@@ -181,12 +184,11 @@ class Signals:
         primitive = self._join_event(moment, name)
         if isinstance(primitive, Failure):
             return primitive
-        if primitive.flag != flag:
-            self._store.primitives[key] = replace(primitive, flag=flag)
-            if flag:
-                self._due(moment, key, moment.number)
-            else:
-                self._store.clear_durable(name)
+        if not flag:
+            self._store.clear_event(name)
+        elif not primitive.flag:
+            self._store.primitives[key] = replace(primitive, flag=True)
+            self._due(moment, key, moment.number)
         return self.event_state(key)
 
     def wait_event(self, moment: Moment, operation: WaitEvent) -> Result:
@@ -194,13 +196,15 @@ class Signals:
         primitive = self._join_event(moment, operation.name)
         if isinstance(primitive, Failure):
             return primitive
+        if operation.name in self._store.kept_events.names:
+            self._store.kept_events.use(operation.name)
         if primitive.flag or not operation.wait:
             return self.event_state(key)
         return self._waiters.enqueue(moment, key)
 
     def event_state(self, key: Key) -> EventState:
         primitive = self._store.primitives.get(key)
-        is_set = key[1] in self._store.durable_events if primitive is None else primitive.flag
+        is_set = self._store.stays_set(key[1]) if primitive is None else primitive.flag
         return EventState(is_set, self._store.waiting(key))
 
     def wait_condition(self, moment: Moment, operation: WaitCondition) -> Result:

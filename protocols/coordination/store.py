@@ -1,7 +1,7 @@
 """Stores coordination primitives, the sessions that use them, and their waits and holders.
 
-`primitives`, `rows`, `uses`, `fences` and `durable_events` are replicated state. The indexes are
-derived, and have the same order on every replica.
+`primitives`, `rows`, `uses`, `fences`, `durable_events` and `kept_events` are replicated state. The
+indexes are derived, and have the same order on every replica.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from ..limits.names import Prefixes
 from ..plugin import ClientId, SessionId
 from ..replica.snapshot import cut
 from .fences import Fences
+from .kept_events import KeptEvents
 
 SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)
 """Kinds of primitive. Each has its own namespace."""
 
 KINDS = ("semaphore", "event", "barrier", "condition", "election")
 
-_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS, _DELETED_FENCES, _FLOORS = range(7)
+_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS, _DELETED_FENCES, _FLOORS, _KEPT_EVENTS = range(8)
 """The parts of a snapshot, in order."""
 
 Key: TypeAlias = tuple[int, str]
@@ -75,6 +76,7 @@ class PrimitiveStore:
         self.durable_events: dict[str, None] = {}
         """Events that stay set without a user."""
         self.durable_prefixes = Prefixes()
+        self.kept_events = KeptEvents()
         self.users: dict[Key, dict[SessionId, None]] = {}
         self.queues: dict[Key, dict[int, Row]] = {}
         """Waits in arrival order."""
@@ -87,15 +89,24 @@ class PrimitiveStore:
     def release(self) -> list[Any]:
         return [
             self.primitives, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
-            self.fences.tokens, self.durable_events,
+            self.fences.tokens, self.durable_events, self.kept_events.names,
         ]  # fmt: skip
 
+    def stays_set(self, event: str) -> bool:
+        """Whether an event is set even without a user."""
+        return event in self.durable_events or event in self.kept_events.names
+
     def set_durable(self, event: str) -> None:
+        self.kept_events.discard(event)
         if event not in self.durable_events:
             self.durable_events[event] = None
             self.durable_prefixes.add(event)
 
-    def clear_durable(self, event: str) -> None:
+    def clear_event(self, event: str) -> None:
+        primitive = self.primitives.get((EVENT, event))
+        if primitive is not None:
+            self.primitives[EVENT, event] = msgspec.structs.replace(primitive, flag=False)
+        self.kept_events.discard(event)
         if event in self.durable_events:
             del self.durable_events[event]
             self.durable_prefixes.remove(event)
@@ -193,6 +204,7 @@ class PrimitiveStore:
             list(self.durable_events.items()),
             list(self.fences.deleted.items()),
             list(self.fences.floors.items()),
+            list(self.kept_events.names),
         ]
 
     def restore(self, chunk: bytes) -> None:
@@ -214,6 +226,8 @@ class PrimitiveStore:
                 self.fences.deleted[row[0]] = row[1]
             elif part == _FLOORS:
                 self.fences.floors[row[0]] = row[1]
+            elif part == _KEPT_EVENTS:
+                self.kept_events.use(row)
             else:
                 self.set_durable(row[0])
 

@@ -3,7 +3,7 @@
 Waits are served in FIFO order. When a session ends, its permits, leaderships and waits are
 released, and any barrier it waited at breaks. Until that cleanup, its waits are not overtaken. A
 primitive is deleted with its last user (see `names.py`); a condition or election with its last wait
-or leader; a fence on request. A durable event's flag outlives its primitive.
+or leader; a fence on request. A durable or kept event's flag outlives its primitive.
 
 One command wakes at most `STEP` waits, and the leader proposes `ResumeWaking` for the rest. Failure
 texts returned by `apply` are replicated state and must not be reworded.
@@ -203,7 +203,8 @@ class CoordinationTable:
         store = self.store
         rows = sum(map(len, store.rows.values())) + sum(map(len, store.uses.values()))
         fences = len(store.fences.tokens) + len(store.fences.deleted) + len(store.fences.floors)
-        return len(store.primitives) + rows + fences + len(store.durable_events)
+        events = len(store.durable_events) + len(store.kept_events.names)
+        return len(store.primitives) + rows + fences + events
 
     def uses(self) -> Iterator[Use]:
         store, fences = self.store, self.store.fences
@@ -303,7 +304,8 @@ class CoordinationTable:
         assert store.fences.prefixes.counts == fresh.fences.prefixes.counts
         assert store.durable_prefixes.counts == fresh.durable_prefixes.counts
         assert store.durable_events == fresh.durable_events
-        assert all(self.signals.event_state((EVENT, name)).is_set for name in store.durable_events)
+        for name in (*store.durable_events, *store.kept_events.names):
+            assert self.signals.event_state((EVENT, name)).is_set
         assert all(list(queue) == sorted(queue) for queue in store.queues.values())
         for session in (*store.uses, *store.rows):
             assert session in alive or session in ending

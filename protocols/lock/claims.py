@@ -1,7 +1,7 @@
 """Stores lock grants, waits and transactions, and the indexes over them.
 
-`claims` and `transactions` are replicated state. The indexes are derived, but must have the same
-order on every replica: it decides who is notified, granted or aborted first.
+`claims`, `transactions` and `request_ids` are replicated state. The indexes are derived, but must
+have the same order on every replica: it decides who is notified, granted or aborted first.
 
 Most grants are their own owner and never wait for a second lock, so they are indexed only by
 session and by lock. `owners` holds only transactions, nested locks and grants that wait for an
@@ -118,14 +118,17 @@ class ClaimIndex:
         self.owners: dict[int, Owner] = {}
         self.branching: dict[str, list[int]] = {}
         """By lock, sorted: the waits whose owner also waits for something else."""
-        self.once: dict[tuple[SessionId, str], int] = {}
-        """Claims requested with `once`, by session and lock."""
+        self.once: dict[tuple[SessionId, str], list[int]] = {}
+        """Claims requested with `once`, by session and lock, oldest first."""
+        self.request_ids: dict[int, bytes] = {}
+        """The `Acquire.request_id` of each of those claims that has one."""
         self.failed: dict[int, Transaction] = {}
         """Maps each wait that ended in a deadlock to its victim."""
 
     def release(self) -> list[Any]:
         return [
             self.claims, self.holders, self.waits, self.owners, self.once, self.transactions,
+            self.request_ids,
         ]  # fmt: skip
 
     def owner_of(self, claim: Claim) -> Owner | None:
@@ -200,7 +203,7 @@ class ClaimIndex:
         if not of_lock:
             del index[name]
         if claim.refs:
-            del self.once[claim.session, name]
+            self._remove_once(claim)
         if claim.upgrade:
             self._end_upgrade(claim)
         key = claim.owner or number
@@ -308,7 +311,7 @@ class ClaimIndex:
         upgrades: list[Claim] = []
         for _, claim in sorted(unindexed.items()):
             if claim.refs:
-                self.once[claim.session, claim.name] = claim.number
+                self.add_once(claim)
             if claim.upgrade:
                 upgrades.append(claim)
             if claim.owner or claim.upgrading or claim.number in named:
@@ -341,7 +344,8 @@ class ClaimIndex:
         assert self.failed == fresh.failed
         assert self.once == fresh.once
         referenced = sum(c.refs > 0 for rows in self.claims.values() for c in rows.values())
-        assert len(self.once) == referenced
+        numbers = {number for of_lock in self.once.values() for number in of_lock}
+        assert len(numbers) == referenced and numbers.issuperset(self.request_ids)
         for number, owner in self.owners.items():
             assert owner.claims or owner.transaction is not None
             anew = fresh.owners.get(number)
@@ -350,6 +354,32 @@ class ClaimIndex:
             else:
                 assert owner == anew and list(owner.waits) == list(anew.waits)
         assert all(number in self.owners for number in fresh.owners)
+
+    # Claims requested with `once`
+
+    def add_once(self, claim: Claim, request_id: bytes = b"") -> None:
+        self.once.setdefault((claim.session, claim.name), []).append(claim.number)
+        if request_id:
+            self.request_ids[claim.number] = request_id
+
+    def find_once(self, session: SessionId, name: str, request_id: bytes) -> Claim | None:
+        """Return the claim of the request with this id."""
+        for number in self.once.get((session, name), ()):
+            if self.request_ids.get(number, b"") == request_id:
+                return self.claims[session][number]
+        return None
+
+    def oldest_once(self, session: SessionId, name: str) -> int:
+        """Return the number of the oldest claim, or 0. If any is granted, that one is."""
+        numbers = self.once.get((session, name))
+        return numbers[0] if numbers else 0
+
+    def _remove_once(self, claim: Claim) -> None:
+        numbers = self.once[claim.session, claim.name]
+        numbers.remove(claim.number)
+        if not numbers:
+            del self.once[claim.session, claim.name]
+        self.request_ids.pop(claim.number, None)
 
     # Owners
 

@@ -17,11 +17,15 @@ from __future__ import annotations
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..traits import ADMIN, ANY_USER, declare, reads, writes
+from ..versions import since
 
 CLAIMS_PER_OWNER_MAX = 1_000
 """Grants and waits of one owner. A single command must be able to release them all."""
 
+REQUEST_ID_BYTES = 16
 
+
+@since(10, "request_id")
 @declare(permission=writes("name"), prevalidated=True)
 class Acquire(Operation, frozen=True, tag=0):
     """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).
@@ -30,8 +34,9 @@ class Acquire(Operation, frozen=True, tag=0):
       transaction that already holds the lock gets `Converted` or an upgrade; one that already waits
       for it gets NO_ROOM.
     - `lock_delay_us`: how long the lock stays unavailable if the session expires holding it.
-    - `once`: repeated requests of the session share one reference-counted claim, which the last
-      `Cancel` or `Withdraw` removes. Ignored with `owner`.
+    - `once`: a request and its repeats share one reference-counted claim, which the last `Cancel`
+      or `Withdraw` removes. Ignored with `owner`.
+    - `request_id`: up to 16 bytes that a repeat has in common with its request.
     """
 
     name: str
@@ -40,6 +45,7 @@ class Acquire(Operation, frozen=True, tag=0):
     owner: int = 0
     lock_delay_us: int = 0
     once: bool = False
+    request_id: bytes = b""
 
 
 class Granted(Result, frozen=True, tag=1):
@@ -59,7 +65,7 @@ class Queued(Result, frozen=True, tag=2):
 @declare(permission=writes("name"), prevalidated=True)
 class Release(Operation, frozen=True, tag=3):
     """Release a grant of this session, or fail with NOT_HELD. A wait's number withdraws the wait.
-    `grant` 0 means the claim made with `once`. A non-zero `token` must match."""
+    `grant` 0 means the oldest grant made with `once`. A non-zero `token` must match."""
 
     name: str
     grant: int

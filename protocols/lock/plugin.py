@@ -19,6 +19,7 @@ from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_q
 from .messages import (
     CLAIMS_PER_OWNER_MAX,
     MESSAGES,
+    REQUEST_ID_BYTES,
     Acquire,
     AcquireAll,
     BreakDeadlock,
@@ -46,12 +47,15 @@ BREAKS_MAX = 8
 LOCK_DELAY_MAX_US = 3_600_000_000
 
 _BAD_DELAY = Failure(Code.MALFORMED, "lock_delay must be from 0 seconds to 1 hour")
+_BAD_REQUEST_ID = Failure(Code.MALFORMED, f"request_id has at most {REQUEST_ID_BYTES} bytes")
 _BAD_NAMES = Failure(Code.MALFORMED, f"request 1 to {CLAIMS_PER_OWNER_MAX} distinct locks at once")
 
 
 def _check_acquire(operation: Acquire) -> Failure | None:
     if not 0 <= operation.lock_delay_us <= LOCK_DELAY_MAX_US:
         return _BAD_DELAY
+    if len(operation.request_id) > REQUEST_ID_BYTES:
+        return _BAD_REQUEST_ID
     return None if is_valid_name(operation.name) else BAD_NAME
 
 

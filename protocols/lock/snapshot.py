@@ -17,7 +17,7 @@ from .resolver import DeadlockResolver
 ROWS_MAX = 1_000
 """Rows in one chunk."""
 
-_SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS = 0, 1, 2, 3
+_SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS, _REQUEST_IDS = range(5)
 
 
 def capture(
@@ -26,7 +26,8 @@ def capture(
     """Capture the state now and encode it lazily."""
     claims, transactions = index.share()
     scalars = (events.revision, resolver.detection)
-    chunks = _encode(scalars, list(deferrals.until.items()), claims, transactions)
+    deferred = list(deferrals.until.items())
+    chunks = _encode(scalars, deferred, claims, transactions, index.request_ids.copy())
 
     def shared() -> Iterator[bytes]:
         try:
@@ -45,6 +46,7 @@ def _encode(
     deferred: list[tuple[str, int]],
     claims: list[tuple[SessionId, dict[int, Claim]]],
     transactions: list[Transaction],
+    request_ids: dict[int, bytes],
 ) -> Iterator[bytes]:
     encode = msgspec.msgpack.encode
     yield encode((_SCALARS, scalars))
@@ -65,6 +67,9 @@ def _encode(
         yield encode((_CLAIMS, rows))
     for ended in cut(transactions):
         yield encode((_TRANSACTIONS, ended))
+    ids = iter(request_ids.items())
+    while some := list(islice(ids, ROWS_MAX)):
+        yield encode((_REQUEST_IDS, some))
 
 
 def restore(
@@ -84,6 +89,8 @@ def restore(
     elif kind == _CLAIMS:
         for session, fields in rows:
             index.restore_claims(session, msgspec.convert(fields, list[Claim]))
+    elif kind == _REQUEST_IDS:
+        index.request_ids.update(rows)
     else:
         for transaction in msgspec.convert(rows, list[Transaction]):
             index.put_transaction(transaction)

@@ -238,8 +238,10 @@ class LockTable:
         index = self.index
         session = moment.session
         once = operation.once and not operation.owner
-        if once and (session, operation.name) in index.once:
-            return self._add_reference(moment, operation)
+        if once and (operation.request_id or not moment.supports(features.LOCK_REQUEST_IDS)):
+            repeated = index.find_once(session, operation.name, operation.request_id)
+            if repeated is not None:
+                return self._add_reference(moment, operation, repeated)
         claims = index.claims.get(session)
         if claims is None:
             if session == 0:
@@ -287,7 +289,7 @@ class LockTable:
         )
         if once:
             claim = replace(claim, refs=1)
-            index.once[session, name] = number
+            index.add_once(claim, operation.request_id)
         # Hot path: `ClaimIndex.put` and `EventLog.record` are inlined, as in `_wait`.
         holders[number] = claims[number] = claim
         if owner is not None:
@@ -321,7 +323,7 @@ class LockTable:
         )
         waiting[number] = claims[number] = claim
         if claim.refs:
-            index.once[claim.session, name] = number
+            index.add_once(claim, operation.request_id)
         self.events.revision += 1
         self.events.recent.append(("waiting", claim))
         if operation.owner:
@@ -329,9 +331,8 @@ class LockTable:
             return self.resolver.resolve(moment, operation.owner, number) or Queued(number)
         return Queued(number)
 
-    def _add_reference(self, moment: Moment, operation: Acquire) -> Result:
-        """Add a reference to the session's `once` claim and report its state."""
-        claim = self.index.claims[moment.session][self.index.once[moment.session, operation.name]]
+    def _add_reference(self, moment: Moment, operation: Acquire, claim: Claim) -> Result:
+        """Add a reference to the claim of a repeated request, and report its state."""
         if claim.shared != operation.shared:
             return _OTHER_MODE
         if not claim.token and not operation.wait:
@@ -434,7 +435,7 @@ class LockTable:
     def _release(self, moment: Moment, operation: Release) -> Result:
         index = self.index
         name = operation.name
-        number = operation.grant or index.once.get((moment.session, name), 0)
+        number = operation.grant or index.oldest_once(moment.session, name)
         holders = index.holders.get(name)
         claims = index.claims.get(moment.session)
         if holders is None or claims is None or number not in claims or number not in holders:

@@ -12,7 +12,7 @@ from ..limits import catalog
 from ..limits.catalog import Use
 from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
 from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, UpdateUser, User
-from .rules import BACKUP, INITIAL_ADMIN, NODE
+from .rules import BACKUP, INITIAL_ADMIN, METRICS, NODE
 from .table import TABLE_FULL, UserTable
 
 _NAME = re.compile(r"\w[\w.@-]{0,63}")
@@ -27,7 +27,7 @@ class UsersPlugin(ValidatingPlugin):
 
     def __init__(self) -> None:
         super().__init__()
-        self.kinds: tuple[str, ...] = (BACKUP,)
+        self.kinds: tuple[str, ...] = (BACKUP, METRICS)
         """What a rule may name. The node adds the kinds of its plugins."""
 
     def machine(self, group: GroupId) -> UserTable | None:

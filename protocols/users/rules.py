@@ -20,6 +20,8 @@ CACHE = "cache"
 """The kind of the rules that govern the locks of memoized functions."""
 BACKUP = "backup"
 """The kind of the rule `backup:*:read`, which allows saving backups."""
+METRICS = "metrics"
+"""The kind of the rule `metrics:PATTERN:read`, which shows the figures of queues and topics."""
 
 
 class Rule(NamedTuple):

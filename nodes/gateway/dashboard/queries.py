@@ -62,8 +62,6 @@ def _declare(target: str, handler: Any) -> Any:
     ]
 
     async def handle(resource: object, request: Request) -> Response:
-        if request.body.strip() not in (b"", b"{}"):
-            raise HttpError(400, "BadRequest", "this route takes query parameters and no body")
         try:
             query = msgspec.convert(request.query, kind, strict=False)
         except msgspec.ValidationError as error:

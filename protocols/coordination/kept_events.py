@@ -1,0 +1,47 @@
+"""Remembers which events are set after their setters have gone, in bounded space.
+
+Programs make an event per job and never clear it, so a full table must forget some. Forgetting the
+oldest would let one such program push out another's only event, such as `migrated`. So the table
+forgets the events of the commonest prefixes first. It looks only at its older half, so that each
+event outlasts `EVENTS_MAX // 2` others, whatever its name.
+"""
+
+from __future__ import annotations
+
+import heapq
+from itertools import islice
+
+from ..limits.names import Prefixes, prefix_of
+
+EVENTS_MAX = 100_000
+FORGET_STEP = 1_000
+"""Forgotten at once, which spreads the cost of finding them. A change of either number needs a new
+cluster version."""
+
+
+class KeptEvents:
+    def __init__(self) -> None:
+        self.names: dict[str, str] = {}
+        """Each event with its prefix. The least recently used comes first."""
+        self._prefixes = Prefixes()
+
+    def use(self, name: str) -> None:
+        """Add an event, or make it the most recently used."""
+        if name in self.names:
+            self.names[name] = self.names.pop(name)
+        else:
+            self.names[name] = prefix_of(name)
+            self._prefixes.add(name)
+
+    def discard(self, name: str) -> None:
+        if name in self.names:
+            del self.names[name]
+            self._prefixes.remove(name)
+
+    def to_forget(self) -> list[str]:
+        """The events that must go to keep the table within its limit."""
+        if len(self.names) <= EVENTS_MAX:
+            return []
+        names, counts = self.names, self._prefixes.counts
+        older_half = islice(names, EVENTS_MAX // 2)
+        return heapq.nlargest(FORGET_STEP, older_half, key=lambda name: counts[names[name]])
