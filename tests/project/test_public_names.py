@@ -10,11 +10,17 @@ import coterie
 from support.affected import imported_helpers
 from support.import_paths import import_paths
 
+HARNESS = {"clusters", "healing", "ports", "processes"}
+"""These helpers start nodes and programs for `conftest.py`. They may use any name."""
+
+COMMAND_LINE = {"coterie.__main__.cli", "coterie.__main__.main"}
+"""The `coterie` command, for a test that runs it in its own process."""
+
 
 @pytest.fixture(scope="module")
 def public(root):
     manual = "\n".join(page.read_text() for page in root.glob("docs/**/*.md"))
-    paths = import_paths(manual) | {f"coterie.{name}" for name in coterie.__all__}
+    paths = import_paths(manual) | {f"coterie.{name}" for name in coterie.__all__} | COMMAND_LINE
     # The manual names a module, and then its members in prose.
     words = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`]+`", manual))))
 
@@ -34,7 +40,8 @@ def private_uses(source, public):
                 used.add(ast.unparse(node))
             case ast.ImportFrom() | ast.Import():
                 for helper in imported_helpers(ast.unparse(node)):
-                    used.update(private_uses(helper.read_text(), public))
+                    if helper.stem not in HARNESS:
+                        used.update(private_uses(helper.read_text(), public))
             case ast.Attribute(owner, name) if re.fullmatch(r"_(?!_.*__$).*", name):
                 if ast.unparse(owner) not in ("self", "cls", "os"):
                     used.add(name)
@@ -47,7 +54,7 @@ def private_uses(source, public):
 def test_contract_tests_use_only_public_names(root, public):
     files = sorted(root.glob("tests/contract/**/*.py"))
     assert files
-    found = {file.name: private_uses(file.read_text(), public) for file in files}
+    found = {file.relative_to(root): private_uses(file.read_text(), public) for file in files}
     assert {name: uses for name, uses in found.items() if uses} == {}
 
 
@@ -65,7 +72,8 @@ def test_contract_tests_use_only_public_names(root, public):
         ("monkeypatch.setattr('coterie.clients.aio.STATUS_S', 1)", 1),
         ("client._impl", 1),
         ("from support import tiers", 0),
-        ("from support.ports import find_free", 1),
+        ("from support.ports import find_free", 0),
+        ("from support.own_gateway import at_own_gateway", 2),
         ("from ..clients.test_api import NAMES", 1),
     ],
 )

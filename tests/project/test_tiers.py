@@ -44,7 +44,7 @@ def test_the_tiers_run_every_test_once(root, everything):
 def test_a_renamed_test_does_not_leave_its_part(everything):
     tables = [tiers.LEFT_TO_THE_GATE, tiers.QUICK_ON_SOCKETS, tiers.SLOW_IN_THE_GATE]
     tables += [tiers.COUNT_AS_SLOW, *(part.tests for part in tiers.PARTS.values())]
-    assert unused_patterns(tables, everything) == []
+    assert unused_patterns(tables, list(map(tiers.mirrored, everything))) == []
 
 
 def test_a_renamed_source_file_does_not_leave_its_part(root):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import json
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
-
-from coterie.nodes.gateway.server import Gateway, GatewayOptions
 
 from support.processes import until
 
@@ -98,22 +95,6 @@ def get_lock(url: str, name: str) -> Any:
     reply = http_request(url, "GET", f"/lock/{quote(name)}")
     assert reply.status == 200, reply
     return reply.json
-
-
-def at_own_gateway(endpoints: Sequence[str], test: Callable[[str], None]) -> None:
-    """Ask a gateway in this process, given its URL: a test may change its time-outs."""
-
-    async def run() -> None:
-        gateway = Gateway(GatewayOptions("own", endpoints), dict)
-        with socket.create_server(("127.0.0.1", 0)) as listening:
-            await gateway.start(listening)
-            try:
-                port = listening.getsockname()[1]
-                await asyncio.to_thread(test, f"http://127.0.0.1:{port}")
-            finally:
-                await gateway.close()
-
-    asyncio.run(run())
 
 
 def wait_for_waiters(url: str, name: str, number: int = 1) -> None:

@@ -217,6 +217,11 @@ def matches(patterns: str, text: str) -> bool:
     return _compiled(patterns).match(text) is not None
 
 
+def mirrored(test: str) -> str:
+    """The folders of `contract/` mirror those of `tests/`, and belong to the same parts."""
+    return re.sub(r"^contract/(?=\w+/)", "", test)
+
+
 def is_deterministic(test: str) -> bool:
     return matches(DETERMINISTIC, test) and "/sockets/" not in test and "/contrib/" not in test
 
@@ -228,6 +233,7 @@ def is_quick(file: str) -> bool:
 
 def part_of(test: str, *, slow: bool, old_release: bool = False) -> str:
     """`old_release`: the test runs the code of a release before the previous one."""
+    test = mirrored(test)
     file = test.partition("::")[0]
     if old_release:
         return "upgrades"
@@ -247,7 +253,7 @@ def parts_in(file: str, text: str) -> set[str]:
     parts = {part_of(file, slow=False)}
     if "mark.slow" in text:
         parts |= {part_of(test, slow=True) for test in (file, *tests)}
-    if file in SLOW_IN_THE_GATE:
+    if mirrored(file) in SLOW_IN_THE_GATE:
         parts.add("gate")
     if "old_source" in text:
         parts.add("upgrades")

@@ -1,10 +1,9 @@
 """The Flask-Caching backend, and the examples of the Flask guides."""
 
-import re
 import uuid
 
 import pytest
-from flask import Flask, request, session
+from flask import Flask
 from flask_caching import Cache
 
 BACKEND = "coterie.clients.contrib.flask.CoterieCache"
@@ -22,102 +21,9 @@ def make(cluster):
     return make
 
 
-def test_values_are_stored_counted_and_deleted(make):
-    cache = make()
-    assert cache.set("a", {"x": 1}) and cache.add("b", 1) and not cache.add("b", 2)
-    assert cache.set_many({"c": None, "é" * 300: 4, "large": bytes(65 << 20)}) == ["c", "é" * 300]
-    assert cache.get_many("a", "no", "é" * 300) == [{"x": 1}, None, 4]
-    assert cache.has("c") and not cache.has("large")
-    assert (cache.cache.inc("b", 2), cache.cache.dec("n")) == (3, -1)
-    assert cache.delete("a") and cache.delete_many("b", "no") == ["b", "no"]
-    assert cache.get_dict("a", "b", "n") == {"a": None, "b": None, "n": -1}
-
-
 def test_zero_means_no_expiry(make):
     cache = make(CACHE_DEFAULT_TIMEOUT=1_000, CACHE_KEY_PREFIX="app/")
     cache.set("default", 1)
     cache.set("never", 1, 0)
     stored = cache.cache.client.cache(cache.cache._cache.name)
     assert 900 < stored.ttl("app/default") <= 1_000 and stored.ttl("app/never") is None
-
-
-def test_clear_keeps_other_prefixes(make):
-    one, other = make(CACHE_KEY_PREFIX="a*"), make(CACHE_KEY_PREFIX="ab")
-    one.set_many({"k": 1, "x" * 999: 1})
-    other.set("k", 2)
-    assert one.clear() and one.get_many("k", "x" * 999) == [None, None] and other.get("k") == 2
-
-
-def test_a_memoized_result_is_kept_until_it_is_deleted(make):
-    cache, calls = make(), []
-
-    @cache.memoize()
-    def square(n):
-        calls.append(n)
-        return n * n
-
-    assert [square(2), square(2), square(3)] == [4, 4, 9]
-    cache.delete_memoized(square)
-    assert square(2) == 4 and calls == [2, 3, 2]
-
-
-@pytest.mark.parametrize(
-    "setting",
-    [{"CACHE_REDIS_DB": 2}, {"CACHE_REDIS_URL": "redis://127.0.0.1:1"}, {"CACHE_ARGS": [1]}],
-)
-def test_an_unused_setting_is_named_in_a_warning(make, setting):
-    with pytest.warns(UserWarning, match=min(setting)):
-        assert make(**setting).set("k", 1)
-
-
-def test_a_bad_option_is_named(make):
-    with pytest.raises(ValueError, match="NAER"):
-        make(CACHE_OPTIONS={"naer": 1})
-
-
-@pytest.mark.parametrize(
-    ("page", "cache", "statuses"),
-    [("flask.md", "flask", [200, 200, 200]), ("rate-limits.md", "limits", [200, 200, 429])],
-)
-def test_the_examples_run(cluster, root, page, cache, statuses):
-    source, *_ = re.findall(r"```python\n(.*?)```", (root / "docs" / page).read_text(), re.DOTALL)
-    namespace, scope = uuid.uuid4().hex, {"__name__": __name__}
-    address = f"{cluster.endpoints[0].removeprefix('tcp://')}/{namespace}"
-    exec(source.replace("127.0.0.1:7001", address), scope)  # noqa: S102
-    assert [scope["app"].test_client().get("/").status_code for _ in statuses] == statuses
-    with cluster.client() as client:
-        assert len(client.cache(f"{namespace}.{cache}")) == 1
-
-
-def test_the_guides_sessions_are_shared_by_two_sites(cluster, root):
-    source = "\n".join(
-        re.findall(r"```python\n(.*?)```", (root / "docs/flask.md").read_text(), re.S)
-    )
-    address = f"{cluster.endpoints[0].removeprefix('tcp://')}/{uuid.uuid4().hex}"
-
-    def visit():
-        session["visits"] = session.get("visits", 0) + 1
-        return str(session["visits"])
-
-    browsers = []
-    for _ in range(2):
-        exec(source.replace("127.0.0.1:7001", address), scope := {"__name__": __name__})  # noqa: S102
-        scope["app"].add_url_rule("/visit", view_func=visit)
-        browsers.append(scope["app"].test_client())
-    assert browsers[0].get("/visit").text == "1"
-    browsers[1].set_cookie("session", browsers[0].get_cookie("session").value)
-    assert [browser.get("/visit").text for browser in browsers] == ["2", "3"]
-
-
-def test_a_callable_prefix_separates_tenants(make):
-    cache = make(CACHE_KEY_PREFIX=lambda: request.path)
-    for tenant in ("/a/", "/b/"):
-        with cache.app.test_request_context(tenant):
-            assert cache.get("page") is None
-            cache.set_many({"page": tenant, "other": 1})
-            cache.delete_many("other")
-    with cache.app.test_request_context("/a/"):
-        cache.clear()
-        assert not cache.has("page")
-    with cache.app.test_request_context("/b/"):
-        assert cache.get_many("page", "other") == ["/b/", None]

@@ -1,14 +1,11 @@
 """The storage for `limits`."""
 
 import asyncio
-import threading
 import time
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from limits import aio, parse
-from limits.errors import ConfigurationError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
@@ -18,7 +15,7 @@ from coterie.clients.core.cache.plugin import partition_key
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
-from support.processes import ended_after, line, until, user_program
+from support.processes import ended_after, line, user_program
 from support.round_trips import round_trips
 from support.time_travel import age_cache
 
@@ -49,40 +46,6 @@ def test_hits_are_counted_per_key_until_cleared(storage, strategy):
     limiter.clear(limit, user)
     assert limiter.hit(limit, user, cost=5) and not limiter.hit(limit, "other", cost=5)
     assert storage.check() and storage.reset() == 2 and limiter.hit(limit, user)
-
-
-@every_strategy
-def test_concurrent_hits_pass_exactly_up_to_the_limit(storage, strategy):
-    limiter, limit = STRATEGIES[strategy](storage), parse("25/hour")
-    with ThreadPoolExecutor(8) as pool:
-        assert sum(pool.map(lambda _: limiter.hit(limit), range(60))) == 25
-    assert limiter.get_window_stats(limit).remaining == 0
-
-
-@every_strategy
-def test_a_window_passes_by_the_clock_of_the_cluster(storage, strategy, monkeypatch):
-    limiter, hourly, short = STRATEGIES[strategy](storage), parse("1/hour"), parse("1/second")
-    assert limiter.hit(hourly) and limiter.hit(short)
-    later = time.time() + 86_400
-    monkeypatch.setattr(time, "time", lambda: later)
-    assert not limiter.hit(hourly)
-    until(lambda: limiter.hit(short), "the next window")
-
-
-@every_window
-def test_concurrent_refused_hits_use_nothing_up(storage, strategy):
-    limiter = STRATEGIES[strategy](storage)
-    limit = parse("100/day")
-    together = threading.Barrier(8)
-
-    def upload(user):
-        together.wait()
-        return limiter.hit(limit, user, cost=60)
-
-    with ThreadPoolExecutor(8) as pool:
-        for user in "abc":
-            assert sum(pool.map(upload, [user] * 8)) == 1
-            assert limiter.get_window_stats(limit, user).remaining == 40
 
 
 @every_window
@@ -211,20 +174,6 @@ def test_the_async_storage_shares_counts_with_the_sync_one(cluster, strategy):
     assert STRATEGIES[strategy](CoterieStorage(url, timeout=30)).hit(limit)
     assert sum(asyncio.run(hits())) == 4
     assert asyncio.run(storage.check()) and asyncio.run(storage.reset()) == 1
-
-
-@pytest.mark.parametrize(
-    ("url", "options", "text"),
-    [
-        ("coterie://?db=1", {}, "'db'"),
-        ("coterie://", {"durable": False}, "'durable'"),
-        ("coterie://", {"connection_pool": None}, "'connection_pool'"),
-        ("async+coterie://", {"implementation": "redispy"}, "'implementation'"),
-    ],
-)
-def test_bad_settings_are_named(url, options, text):
-    with pytest.raises(ConfigurationError, match=text):
-        storage_from_string(url, **options)
 
 
 FLEET = """

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import threading
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,7 +20,7 @@ from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.mesi.home.volatile import LATE, LOST_WITH_HOME, OTHER_TERM
 
 from support.clusters import new_cluster
-from support.processes import ended, until, user_program
+from support.processes import until
 
 NOT_SENT = "was not sent"
 
@@ -93,31 +92,6 @@ def test_locks_work_while_only_the_cache_is_down(cluster, monkeypatch):
         until(lambda: works(cache.lock("l").locked), "a lock call")
         with pytest.raises(coterie.Unavailable, match=NOT_SENT):
             cache.set("k", 1)
-
-
-def test_ignored_errors_are_misses(single):
-    cache = django_cache(single, IGNORE_EXCEPTIONS=True)
-    single.kill(0)
-    assert (cache.get("k", 7), cache.get_many(["k"]), cache.get_or_set("k", 8)) == (7, {}, 8)
-    assert cache.set_many({"k": 1}) == ["k"] and list(cache.iter_keys("*")) == []
-    for method in (cache.delete, cache.touch, cache.incr, cache.decr, cache.has_key, cache.ttl):
-        assert not method("k")
-    for method in (cache.persist, cache.keys, cache.delete_pattern, cache.incr_version):
-        assert not method("k")
-    for method in (cache.set, cache.add, cache.expire, cache.expire_at):
-        assert not method("k", 1)
-    assert cache.clear() is cache.delete_many(["k"]) is None
-    with pytest.raises(coterie.Unavailable):
-        cache.lock("l").acquire()
-
-
-@pytest.mark.slow
-def test_a_failover_makes_calls_wait(whole):
-    cache = django_cache(whole, DURABLE=True, TIMEOUT=30)
-    cache.set_many(dict.fromkeys(range(24), 0))
-    whole.kill(whole.leader())
-    with ThreadPoolExecutor(8) as pool:
-        assert list(pool.map(cache.incr, range(24))) == [1] * 24
 
 
 def fail_next_write(monkeypatch, cache, failure):
@@ -208,29 +182,6 @@ def test_no_call_fails_when_one_node_is_lost(whole, fault):
         assert list(results) == [None] * len(calls)
 
 
-LONG_CALLS = {
-    "a wait for a lock": lambda cache: cache.lock("held").acquire(),
-    "a timed wait for a lock": lambda cache: cache.lock("held").acquire(blocking_timeout=60),
-    "set_many": lambda cache: cache.set_many(dict.fromkeys(range(8_000), 1)),
-    "get_many": lambda cache: cache.get_many(range(8_000)),
-    "delete_many": lambda cache: cache.delete_many(range(8_000)),
-    "get_or_set": lambda cache: cache.get_or_set("absent", 1),
-    "clear": lambda cache: cache.clear(),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("call", LONG_CALLS)
-def test_a_call_fails_within_about_one_timeout(single, call):
-    cache = django_cache(single, NEAR=10)
-    until(lambda: works(lambda: cache.set("k", 1)), "the first write")
-    single.kill(0)
-    began = time.monotonic()
-    with pytest.raises((coterie.Unavailable, coterie.Indeterminate)):
-        LONG_CALLS[call](cache)
-    assert time.monotonic() - began < 2.5
-
-
 def test_waiters_for_a_lock_keep_their_places(cluster, client):
     cache = django_cache(cluster, TIMEOUT=2)
     order = []
@@ -250,46 +201,11 @@ def test_waiters_for_a_lock_keep_their_places(cluster, client):
     assert order == list(range(6))
 
 
-@pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.slow)])
-def test_an_outage_ends_a_wait_for_a_lock(single, fault):
-    cache = django_cache(single)
-    until(lambda: works(cache.lock("l").locked), "the first call")
-    holder = cache.lock("l")
-    holder.acquire()
-    with ThreadPoolExecutor(1) as pool, single.client() as watcher:
-        waiting = pool.submit(cache.lock("l").acquire, blocking_timeout=20)
-        until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
-        getattr(single, fault)(0)
-        assert isinstance(waiting.exception(timeout=2.5), coterie.Unavailable)
-        if fault == "pause":
-            single.resume(0)
-            until(lambda: not any(lock.waiters for lock in watcher.locks()), "the withdrawal")
-
-
-@pytest.mark.slow
-def test_a_wait_for_a_lock_outlasts_a_failover(whole):
-    cache = django_cache(whole, TIMEOUT=5)
-    with ThreadPoolExecutor(1) as pool, whole.client() as watcher:
-        with cache.lock("l"):
-            waiting = pool.submit(cache.lock("l").acquire)
-            until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
-            assert not cache.lock("l").acquire(blocking_timeout=5.5)
-            whole.kill(whole.leader())
-        assert waiting.result(timeout=30)
-
-
 def raising(error):
     def call():
         raise error
 
     return call
-
-
-def test_an_early_error_leaves_the_breaker_closed():
-    guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "early", "timeout": 600})
-    with pytest.raises(coterie.Indeterminate):
-        guarded.breaker.call(raising(coterie.Indeterminate("the home changed")))
-    assert guarded.breaker.cause is None
 
 
 def test_a_timeout_of_one_call_fails_no_other(cluster, monkeypatch):
@@ -299,45 +215,3 @@ def test_a_timeout_of_one_call_fails_no_other(cluster, monkeypatch):
     with pytest.raises(coterie.Unavailable):
         guarded.breaker.call(raising(coterie.Unavailable("no leader of partition 3")))
     assert guarded.breaker.call(guarded.cache.get, "k") is None
-
-
-FORK = """
-from coterie.clients.contrib import connection
-guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "fork", "timeout": 0.1})
-for _ in range(2):
-    try:
-        guarded.breaker.call(guarded.cache.get, "k")
-    except coterie.Unavailable as error:
-        print("not sent" in str(error), flush=True)
-if os.fork() == 0:
-    print(guarded.breaker.call(str, "called"), flush=True)
-    os._exit(0)
-os.wait()
-"""
-
-
-def test_a_child_does_not_inherit_an_open_breaker_without_its_probe():
-    code, output, _ = ended(user_program(["tcp://127.0.0.1:1"], FORK))
-    assert (code, output.split()) == (0, ["False", "True", "called"])
-
-
-PRELOAD = """
-from coterie.clients.contrib import connection
-import gevent.monkey
-gevent.monkey.patch_all()
-
-def read(name):
-    guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": name, "timeout": 0.1})
-    try:
-        guarded.breaker.call(guarded.cache.get, "k")
-    except coterie.Unavailable as error:
-        return "not sent" in str(error)
-
-read("first")
-print(*(one.get() for one in [gevent.spawn(read, name) for name in ("second", "third")]))
-"""
-
-
-def test_greenlets_open_caches_in_an_outage_if_gevent_patched_late():
-    code, output, _ = ended(user_program(["tcp://127.0.0.1:1"], PRELOAD))
-    assert (code, output.split()) == (0, ["True", "True"])

@@ -2,14 +2,12 @@
 
 import asyncio
 import queue
-import subprocess
-import sys
 from contextvars import copy_context
 from functools import partial
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
@@ -155,42 +153,6 @@ def test_failures_record_only_their_type(c, jobs, spans):
     assert trace.get_current_span() is trace.INVALID_SPAN
 
 
-@pytest.mark.parametrize(
-    ("size", "headers"),
-    [
-        (0, {str(n): "" for n in range(64)}),
-        (0, {"a": "x" * 16_383}),
-        (0, {"traceparent": "own"}),
-        (1 << 20, {}),
-    ],
-)
-def test_context_yields_to_limits_and_own_headers(jobs, provider, size, headers):
-    jobs.put_many([bytes(size)] * 4, headers=headers)
-    assert jobs.get().headers == headers
-
-
-def interrupt_once(provider, hook, prefix):
-    pending = [KeyboardInterrupt]
-
-    def interrupt(self, span, **_):
-        if span.name.startswith(prefix) and pending:
-            raise pending.pop()
-
-    provider.add_span_processor(type("Interrupter", (SpanProcessor,), {hook: interrupt})())
-
-
-@pytest.mark.parametrize("hook", ["on_start", "on_end"])
-@pytest.mark.parametrize("span", ["lock.acquire", "lock.release", "receive"])
-def test_an_interrupt_in_the_sdk_leaves_nothing_held(c, jobs, provider, hook, span):
-    jobs.configure(visibility=3600)
-    jobs.put(b"")
-    interrupt_once(provider, hook, span)
-    with pytest.raises(KeyboardInterrupt), c.lock(jobs.name):
-        jobs.get().release()
-    assert not c.lock(jobs.name).locked()
-    assert jobs.get(timeout=30).deliveries == 1
-
-
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_ctrl_c_at_any_step_keeps_the_depth_of_a_traced_rlock(c, name, provider):
@@ -207,42 +169,6 @@ def test_ctrl_c_at_any_step_keeps_the_depth_of_a_traced_rlock(c, name, provider)
             assert grant._holder.depth == 2
             step += 1
     assert step > 100
-
-
-def test_an_interrupt_in_the_sdk_releases_the_message_being_entered(jobs, provider):
-    jobs.configure(visibility=3600)
-    jobs.put(b"")
-    interrupt_once(provider, "on_start", "process")
-    with pytest.raises(KeyboardInterrupt), jobs.get():
-        pass
-    assert jobs.get(timeout=30).deliveries == 1
-
-
-def test_uninstrument_restores_the_methods(jobs):
-    before = dict(vars(coterie.Lock))
-    for _ in range(2):
-        otel.instrument(TracerProvider(shutdown_on_exit=False))
-    otel.uninstrument()
-    assert vars(coterie.Lock) == before
-    jobs.put(b"")
-    assert jobs.get().headers == {}
-
-
-def test_every_listed_method_exists():
-    for _, _, _, operations in otel.CALLS:
-        classes = [owner for row in otel.CALLS if row[3] is operations for owner in row[1:3]]
-        assert operations.keys() <= {name for owner in classes for name in vars(owner)}
-
-
-def test_only_tracing_imports_opentelemetry():
-    code = (
-        "import sys, coterie; coterie.Client, coterie.AsyncClient\n"
-        "assert 'opentelemetry' not in sys.modules\n"
-        "sys.modules['opentelemetry'] = None\n"
-        "import coterie.clients.contrib.otel"
-    )
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd="/")
-    assert run.stderr.endswith("pip install 'coterie[otel]'\n")
 
 
 def test_a_fast_worker_has_all_spans_of_each_message(jobs, spans):

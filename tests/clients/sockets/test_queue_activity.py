@@ -3,7 +3,6 @@
 import asyncio
 import socket
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -13,7 +12,6 @@ from coterie.clients.contrib.celery.broker.fetcher import Fetcher
 from coterie.protocols.queue.messages import Activity, GetActivity
 
 from support.clusters import new_cluster
-from support.http_client import http_request
 from support.processes import line, until, user_program
 
 pytestmark = pytest.mark.slow
@@ -44,36 +42,6 @@ def test_a_killed_worker_keeps_its_name_but_no_longer_counts(cluster, watcher):
     assert workers(cluster, queue.name) == {(name, "127.0.0.1", 0)}
 
 
-def test_a_worker_counts_between_its_jobs(cluster, watcher):
-    queue, done = watcher.queue("activity-loop"), threading.Event()
-    queue.put_many([b"a"] * 10_000)
-
-    def work():
-        with cluster.client() as client:
-            while not done.is_set():
-                client.queue(queue.name).get(timeout=10).ack()
-
-    with ThreadPoolExecutor() as pool:
-        pool.submit(work)
-        try:
-            until(lambda: queue.stats()["acked"], "it has started")
-            assert {queue.stats()["consumers"] for _ in range(200)} == {1}
-        finally:
-            done.set()
-
-
-def test_a_handler_that_acks_first_counts_while_it_works(client, watcher):
-    queue, done = watcher.queue("activity-early"), threading.Event()
-    queue.put_many([b"a"] * 2)
-    with client.queue(queue.name).consume(lambda message: (message.ack(), done.wait())):
-        try:
-            until(lambda: queue.stats()["oldest"] > 4, "the ack is no longer recent")
-            stats = queue.stats()
-            assert (stats["consumers"], stats["idle"], stats["leased"]) == (1, 0, 0)
-        finally:
-            done.set()
-
-
 def test_a_celery_worker_counts_on_a_queue_that_it_never_had_room_for(client):
     queue = client.queue("activity-no-room")
     queue.put(b"a")
@@ -85,13 +53,6 @@ def test_a_celery_worker_counts_on_a_queue_that_it_never_had_room_for(client):
         until(lambda: queue.stats()["consumers"] == 1, "it reports")
         fetcher.remove("tag")
     until(lambda: not queue.stats()["consumers"], "it has left")
-
-
-def test_an_http_worker_counts_while_it_holds_a_message(cluster, watcher):
-    watcher.queue("activity-http").put(b"a")
-    http_request(cluster.http[0], "POST", "/queue/activity-http/receive", {"timeout": 10})
-    stats = watcher.queue("activity-http").stats()
-    assert (stats["consumers"], stats["idle"], stats["running"]) == (1, 0, 1)
 
 
 def test_busy_workers_and_their_jobs_outlast_a_failover():

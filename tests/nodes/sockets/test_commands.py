@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +16,6 @@ from coterie.nodes import identity
 from coterie.nodes.admin.probe import NodeProbe, located
 from coterie.protocols.session.messages import Locate, Located
 
-from support.healing import recorded
 from support.ports import free_base
 from support.processes import clean_environment, command_line, coterie, processes_of, running, until
 
@@ -186,22 +184,6 @@ def test_a_directory_in_use_is_named_with_who_holds_it(ups: UpCluster) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
-def test_a_port_in_use_is_named_with_who_holds_it(tmp_path: Path) -> None:
-    port = free_base()
-    with socket.create_server(("127.0.0.1", port + 101)):
-        done = coterie("up", "--port", port, cwd=tmp_path)
-    assert done.returncode == 1
-    assert f"port {port + 101} of node2 is in use by process {os.getpid()} (" in done.stderr
-    assert processes_of(tmp_path) == []
-
-
-def test_a_port_wanted_twice_is_named(tmp_path: Path) -> None:
-    port = free_base()
-    done = coterie("up", "--port", port, "--http-port", port + 100, cwd=tmp_path)
-    assert done.returncode == 1
-    assert f"port {port + 100} is assigned twice, to node1 and node1" in done.stderr
-
-
 def test_a_node_that_cannot_save_its_cluster_id_exits_74(tmp_path: Path) -> None:
     """Such as on a full disk. Without the id the next start would found another cluster."""
     data = tmp_path / "data"
@@ -213,52 +195,6 @@ def test_a_node_that_cannot_save_its_cluster_id_exits_74(tmp_path: Path) -> None
     assert done.returncode == 74
     assert "save the cluster id: Is a directory" in done.stderr
     assert "defect" not in done.stderr
-
-
-def test_ctrl_c_ends_all_and_the_data_are_found_again(tmp_path: Path) -> None:
-    port = free_base()
-    found = []
-    before = signal.getsignal(signal.SIGINT)
-    for start, inherited in ((["--port", port], before), ([], signal.SIG_IGN)):  # a script's `&`
-        signal.signal(signal.SIGINT, inherited)
-        with running("up", *start, cwd=tmp_path) as process:
-            signal.signal(signal.SIGINT, before)
-            serves(tmp_path, process)
-            found.append(recorded(endpoints(port).split(",")))
-            process.send_signal(signal.SIGINT)
-            assert process.wait(20) == 0
-        assert "all nodes have stopped; the data stays in coterie-data" in output(tmp_path)
-        assert processes_of(tmp_path) == []
-        (tmp_path / "output").unlink()
-    assert found[0].cluster == found[1].cluster
-    assert found[0].members == found[1].members
-    assert found[0].term < found[1].term
-    done = coterie("up", "--nodes", 5, cwd=tmp_path)
-    assert done.returncode == 64
-    assert "holds a cluster of 3" in done.stderr
-    done = coterie("up", "--port", port + 1, cwd=tmp_path)
-    assert done.returncode == 64
-    assert f"port {port}" in done.stderr
-
-
-def test_up_reports_nodes_that_left_or_cannot_start(tmp_path: Path) -> None:
-    port = free_base()
-    with running("up", "--port", port, cwd=tmp_path) as process:
-        serves(tmp_path, process)
-        where = {"COTERIE_ENDPOINTS": endpoints(port)}
-        assert coterie("member", "remove", "node3", "--wait", cwd=tmp_path, **where).returncode == 0
-        until(lambda: "node3 has left the cluster" in output(tmp_path), "it is told")
-        assert coterie("kill", "node2", cwd=tmp_path).returncode == 0
-        kept = (tmp_path / "coterie-data/node2/node.json").read_text()
-        (tmp_path / "coterie-data/node2/node.json").write_text("{")
-        done = coterie("restart", "node2", cwd=tmp_path)
-        assert done.returncode == 1 and "node.json is damaged" in done.stderr
-        (tmp_path / "coterie-data/node2/node.json").write_text(kept)
-    until(lambda: not processes_of(tmp_path), "the nodes of the killed `up` have ended")
-    (tmp_path / "output").unlink()
-    with running("up", cwd=tmp_path) as process:
-        serves(tmp_path, process)
-        assert "2 nodes serve from coterie-data" in output(tmp_path)
 
 
 def test_nodes_beside_one_that_was_alone_are_told_to_join(tmp_path: Path) -> None:
@@ -279,18 +215,6 @@ def test_nodes_beside_one_that_was_alone_are_told_to_join(tmp_path: Path) -> Non
             return "1 copy each" in shown and "node2, node3 answer but are not members" in shown
 
         until(status_explains, "status names one copy and both nodes that are not members")
-
-
-def test_nodes_end_when_up_is_killed(tmp_path: Path) -> None:
-    with running("up", "--port", free_base(), cwd=tmp_path) as process:
-        serves(tmp_path, process)
-        assert coterie("pause", "node2", cwd=tmp_path).returncode == 0
-        assert len(processes_of(tmp_path)) == 3
-        process.send_signal(signal.SIGKILL)
-        until(lambda: not processes_of(tmp_path), "all nodes have ended")
-    done = coterie("kill", "node1", cwd=tmp_path)
-    assert done.returncode == 1
-    assert "no cluster runs on coterie-data" in done.stderr
 
 
 def test_down_stops_a_detached_cluster(tmp_path: Path) -> None:
@@ -318,41 +242,6 @@ def test_down_stops_a_detached_cluster(tmp_path: Path) -> None:
     again = coterie("down", "--data", "here", cwd=tmp_path)
     assert again.returncode == 1
     assert "no cluster runs on here" in again.stderr
-
-
-@pytest.mark.parametrize(
-    ("arguments", "text"),
-    [
-        (["node", "--durability", "lazy"], "--durability: 'lazy': "),
-        (["node", "--bind", "0.0.0.0"], "--insecure"),
-        (["node", "--frobnicate"], "--frobnicate"),
-        (["up", "--durability", "lazy"], "--durability: 'lazy': "),
-        (["up", "--store", "memory://x"], "--store: is neither embedded nor redis://"),
-        (["up", "--nodes", "0"], "--nodes"),
-        (["kill"], "NODE"),
-        (["status", "--endpoints", "nowhere"], "--endpoints: 'nowhere'"),
-        (["status", "--endpoints", " "], "--endpoints"),
-    ],
-)
-def test_wrong_usage_is_64_and_names_it(arguments: list[str], text: str, tmp_path: Path) -> None:
-    done = coterie(*arguments, cwd=tmp_path)
-    assert done.returncode == 64
-    assert text in done.stderr
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_a_wrong_variable_is_64_and_names_it(tmp_path: Path) -> None:
-    for command in ("node", "up"):
-        done = coterie(command, cwd=tmp_path, COTERIE_ELECTION_TIMEOUT="soon")
-        assert done.returncode == 64
-        assert done.stderr.startswith("Error: COTERIE_ELECTION_TIMEOUT: 'soon': ")
-        assert len(done.stderr.splitlines()) == 1
-
-
-def test_status_exits_1_when_no_node_responds(tmp_path: Path) -> None:
-    done = coterie("status", "--endpoints", f"tcp://127.0.0.1:{free_base()}", cwd=tmp_path)
-    assert done.returncode == 1
-    assert "no contact: 0 of 1 nodes answer" in done.stdout
 
 
 def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
@@ -386,9 +275,3 @@ def test_commands_without_endpoints_outlive_node1(tmp_path: Path) -> None:
         finally:
             process.terminate()
     assert not list(tmp_path.glob("coterie-up-*"))
-
-
-def test_a_lock_without_a_command_says_that_it_holds(tmp_path: Path, cluster: Any) -> None:
-    with running("lock", "ls", cwd=tmp_path, COTERIE_ENDPOINTS=cluster.endpoints[0]):
-        until(lambda: "holding the lock 'ls' until Ctrl-C" in output(tmp_path), "the note")
-    assert "did you mean 'coterie locks ls'?" in output(tmp_path)

@@ -3,7 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from support.cycles import no_cycles
-from support.http_client import at_own_gateway, connect, http_request, take, wait_for_waiters
+from support.http_client import connect, http_request, take, wait_for_waiters
+from support.own_gateway import at_own_gateway
 from support.ports import find_free
 
 PACKAGES = ("coterie", "aiohttp")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,15 +13,8 @@ from coterie.clients.settings import Settings, settings
 from coterie.nodes.gateway import cluster as gateway_cluster
 
 from support.clusters import new_cluster
-from support.http_client import (
-    Reply,
-    at_own_gateway,
-    get_lock,
-    http_request,
-    open_session,
-    release,
-    take,
-)
+from support.http_client import Reply, get_lock, http_request, take
+from support.own_gateway import at_own_gateway
 from support.processes import until
 from support.releases import Installation
 
@@ -33,16 +25,6 @@ def health(url: str) -> Reply:
     return http_request(url, "GET", "/health")
 
 
-def health_with(url: str, **fields: object) -> Reply:
-    """The first response with these fields. An election may change the very next one."""
-
-    def matching() -> Reply | None:
-        reply = health(url)
-        return reply if fields.items() <= reply.json.items() else None
-
-    return until(matching, f"/health reports {fields}")
-
-
 def healthy(cluster: coterie.LocalCluster) -> None:
     def all_are() -> bool:
         reported = [health(url) for url in cluster.http]
@@ -50,55 +32,6 @@ def healthy(cluster: coterie.LocalCluster) -> None:
         return {reply.status for reply in reported} == {200} and len(leaders) == 1
 
     until(all_are, "all nodes are healthy")
-
-
-def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster, name: str) -> None:
-    healthy(whole)
-    leader = whole.leader()
-    second, third = (url for index, url in enumerate(whole.http) if index != leader)
-    session = open_session(whole.http[leader])
-    taken = take(whole.http[leader], name, session=session).json
-    with ThreadPoolExecutor(2) as threads:
-        requested = threads.submit(take, second, name, timeout=60)
-        until(lambda: get_lock(third, name)["waiters"], "somebody waits")
-        whole.kill(leader)
-        until(lambda: health(second).status == 200, "there is a leader again")
-        assert http_request(second, "PUT", f"/session/{session}").status == 200
-        assert get_lock(third, name)["token"] == taken["token"]
-        assert take(third, name, session=session).json == taken, "still its own"
-        assert release(third, name, session, taken["token"]).status == 200
-        assert requested.result().json["token"] > taken["token"]
-    whole.restart(leader)
-    healthy(whole)
-    until(lambda: get_lock(whole.http[leader], name)["token"] > taken["token"], "it has caught up")
-
-
-def test_health_needs_a_quorum_and_liveness_does_not(
-    whole: coterie.LocalCluster, name: str
-) -> None:
-    healthy(whole)
-    first = whole.http[0]
-    reported = health_with(first, status="healthy", answering=3).json
-    assert reported["quorum"] and reported["leader"]
-    assert reported["members"] == 3 and reported["node_id"] == "node1"
-    assert reported["role"] in ("leader", "follower") and reported["term"] > 0
-    assert (
-        reported["durability"] == "fsync" and reported["insecure"] is False and reported["version"]
-    )
-    for index in (1, 2):
-        whole.pause(index)
-    reply = health_with(first, status="no quorum", answering=1)
-    reported = reply.json
-    assert reply.status == 503 and not reported["quorum"]
-    assert reported["reasons"][0]["code"] == "no_leader" and reported["reasons"][0]["next_step"]
-    assert http_request(first, "GET", "/live").status == 200
-    assert http_request(first, "GET", "/metrics").status == 200
-    refused = http_request(first, "GET", "/lock")
-    assert refused.status == 503 and refused.headers["retry-after"] and refused.error
-    for index in (1, 2):
-        whole.resume(index)
-    healthy(whole)
-    assert take(first, name).status == 200
 
 
 def test_the_first_count_waits_for_slow_names_and_asks_unlisted_members(whole, monkeypatch):
@@ -146,19 +79,6 @@ def test_a_session_opened_without_a_quorum_is_not_there(
         whole.pause(index)
     until(lambda: health(whole.http[0]).status == 503, "the lost quorum is told")
     at_own_gateway(whole.endpoints, test)
-
-
-def test_a_node_that_was_paused_answers_for_what_others_did(whole: coterie.LocalCluster) -> None:
-    healthy(whole)
-    leader = whole.leader()
-    follower, other = (leader + 1) % 3, whole.http[leader]
-    session = open_session(whole.http[follower], ttl=60)
-    whole.pause(follower)
-    taken = take(other, "meanwhile", session=session).json
-    whole.resume(follower)
-    until(lambda: health(whole.http[follower]).status == 200, "the node is back")
-    assert take(whole.http[follower], "meanwhile", session=session).json == taken
-    assert release(whole.http[follower], "meanwhile", session, taken["token"]).status == 200
 
 
 def test_the_first_request_builds_no_codec_on_the_nodes_loop(tmp_path) -> None:

@@ -2,18 +2,13 @@
 
 import asyncio
 import contextlib
-import os
 import uuid
-from datetime import UTC, datetime
 
 import pytest
 from taskiq import (
     Context,
-    ScheduledTask,
     SimpleRetryMiddleware,
-    SmartRetryMiddleware,
     TaskiqDepends,
-    TaskiqMiddleware,
 )
 from taskiq.acks import AcknowledgeType
 from taskiq.depends.progress_tracker import ProgressTracker
@@ -24,9 +19,7 @@ from coterie.bus.security.keys import KeyFileError
 from coterie.clients.contrib.taskiq import (
     CoterieBroker,
     CoterieResultBackend,
-    CoterieScheduleSource,
     ResultIsMissingError,
-    stores,
 )
 
 from support.processes import eventually
@@ -47,11 +40,6 @@ def broker(url):
     return CoterieBroker(url).with_result_backend(CoterieResultBackend(url))
 
 
-@pytest.fixture
-def queue(client, namespace):
-    return client.queue(f"{namespace}.taskiq")
-
-
 @contextlib.asynccontextmanager
 async def working(broker, **options):
     stop = asyncio.Event()
@@ -62,24 +50,6 @@ async def working(broker, **options):
         stop.set()
         await listener
         await broker.shutdown()
-
-
-def test_labels_select_the_priority_the_delay_and_the_queue(broker, queue, client, namespace):
-    ran = []
-
-    @broker.task("note")
-    async def note(value):
-        ran.append(value)
-
-    async def main():
-        for labels in ({"delay": 600}, {"queue_name": "other"}, {"priority": -1}, {"priority": 5}):
-            await note.kicker().with_labels(**labels).kiq(labels)
-        async with working(broker):
-            await eventually(lambda: len(ran) == 2, "two tasks")
-
-    asyncio.run(main())
-    assert ran == [{"priority": 5}, {"priority": -1}]
-    assert queue.stats()["delayed"] == client.queue(f"{namespace}.other").qsize() == 1
 
 
 def test_progress_is_seen_before_the_result_and_both_expire(broker, client, namespace):
@@ -107,97 +77,6 @@ def test_progress_is_seen_before_the_result_and_both_expire(broker, client, name
         assert 86_000 < client.cache(f"{namespace}.taskiq.{kind}").ttl(name) <= 86_400
 
 
-def test_a_task_that_a_middleware_drops_is_not_held(broker, queue):
-    class Broken(TaskiqMiddleware):
-        def pre_execute(self, message):
-            raise RuntimeError("broken")
-
-    broker.add_middlewares(Broken())
-    task = broker.register_task(lambda: None, "task")
-
-    async def main():
-        async with working(broker):
-            await task.kiq()
-            await eventually(queue.retrying, "the nack")
-
-    asyncio.run(main())
-    assert queue.retrying()[0].failure.text == "broken"
-
-
-def test_a_requeue_is_no_failure(broker, queue):
-    @broker.task("twice")
-    async def twice(context: Context = TaskiqDepends()):  # noqa: B008
-        if "X-Taskiq-requeue" not in context.message.labels:
-            await context.requeue()
-        return "again"
-
-    async def main():
-        async with working(broker):
-            assert (await (await twice.kiq()).wait_result(0.01, 30)).return_value == "again"
-
-    asyncio.run(main())
-    assert (queue.stats()["acked"], queue.stats()["failed"]) == (2, 0)
-
-
-@pytest.mark.parametrize(
-    ("ack_type", "dead"), [("when_received", 0), ("when_executed", 1), ("when_saved", 1)]
-)
-def test_a_failure_is_dead_unless_it_was_acked_first(broker, queue, ack_type, dead):
-    task = broker.register_task(lambda: 1 / 0, "task")
-
-    async def main():
-        async with working(broker, ack_type=AcknowledgeType(ack_type)):
-            assert (await (await task.kiq()).wait_result(0.01, 30)).is_err
-
-    asyncio.run(main())
-    assert (queue.stats()["dead"], queue.stats()["acked"]) == (dead, 1 - dead)
-
-
-def test_only_a_single_run_is_deleted_once_it_is_sent(url, client, namespace):
-    common = {"task_name": "task", "labels": {"a": 1}, "args": [1], "kwargs": {}}
-    cron = ScheduledTask(**common, cron="* * * * *", cron_offset="Europe/Paris")
-    once = ScheduledTask(**common, time=datetime(2100, 1, 1, tzinfo=UTC))
-    interval = ScheduledTask(**common, interval=5)
-    client.cache(f"{namespace}.taskiq.schedules").set("damaged", b"{")
-
-    async def main():
-        source = CoterieScheduleSource(url)
-        for schedule in (cron, once, interval):
-            await source.add_schedule(schedule)
-        found = await source.get_schedules()
-        assert len(found) == 3 and all(one in found for one in (cron, once, interval))
-        for schedule in found:
-            await source.post_send(schedule)
-        await source.delete_schedule(interval.schedule_id)
-        assert await source.get_schedules() == [cron]
-        await source.shutdown()
-
-    asyncio.run(main())
-
-
-def test_a_busy_worker_gives_back_the_rest_of_its_batch(broker, queue):
-    go, ran = asyncio.Event(), []
-
-    @broker.task("work")
-    async def work():
-        ran.append(1)
-        if len(ran) == 100:
-            await go.wait()
-
-    async def main():
-        await asyncio.gather(*(work.kiq() for _ in range(200)))
-        async with working(broker):
-            try:
-                await eventually(lambda: len(ran) == 100, "the long task")
-                await eventually(lambda: queue.stats()["leased"] == 1, "the others to return")
-            finally:
-                go.set()
-            await eventually(lambda: queue.stats()["acked"] == 200, "all tasks")
-
-    asyncio.run(main())
-    assert len(ran) == 200 and queue.stats()["failed"] == 0
-
-
 class UnprintableError(Exception):
     def __str__(self):
         raise RuntimeError
@@ -221,151 +100,6 @@ def test_a_retry_counts_with_manual_acks_and_with_any_error(broker, caplog, ack_
         async with working(broker, ack_type=AcknowledgeType(ack_type)):
             assert (await (await flaky.kiq()).wait_result(0.01, 30)).return_value == "again"
 
-    asyncio.run(main())
-
-
-def test_the_scheduler_waits_for_room(broker, queue, caplog):
-    broker.is_scheduler_process = True
-    task = broker.register_task(lambda: None, "task")
-    queue.configure(max_length=1)
-    queue.put(b"older")
-
-    async def main():
-        sent = asyncio.create_task(task.kiq())
-        await eventually(lambda: "Waiting for the cluster" in caplog.text, "the wait")
-        queue.purge()
-        await sent
-        await broker.shutdown()
-
-    asyncio.run(main())
-    assert queue.qsize() == 1
-
-
-def test_a_task_whose_result_finds_no_room_is_a_dead_letter(broker, queue, monkeypatch):
-    async def refuse(*_, **__):
-        raise coterie.Full("no memory")
-
-    monkeypatch.setattr(stores, "ROOM_WAIT_S", 0)
-    monkeypatch.setattr(coterie.AsyncCache, "set", refuse)
-    task = broker.register_task(lambda: 1, "task")
-
-    async def main():
-        async with working(broker):
-            await task.kiq()
-            await eventually(queue.dead_letters, "the dead letter")
-
-    asyncio.run(main())
-    assert queue.dead_letters()[0].reason == "Full: no memory"
-
-
-def test_a_sync_task_sends_from_its_own_loop(broker):
-    child = broker.register_task(lambda: "child", "child")
-    parent = broker.register_task(lambda: asyncio.run(child.kiq()).task_id, "parent")
-
-    async def main():
-        async with working(broker):
-            task_id = (await (await parent.kiq()).wait_result(0.01, 30)).raise_for_error()
-            backend = broker.result_backend
-            await eventually(lambda: backend.is_result_ready(task_id.return_value), "the child")
-
-    asyncio.run(main())
-
-
-def test_a_label_that_is_no_number_is_ignored_with_a_warning(broker, queue, caplog):
-    kicker = broker.register_task(lambda: None, "task").kicker
-
-    async def main():
-        await kicker().with_labels(delay=None, priority=1.0).kiq()
-        await kicker().with_labels(priority="urgent", delay=float("nan")).kiq()
-        await kicker().with_labels(priority=float("inf")).kiq()
-        await broker.shutdown()
-
-    asyncio.run(main())
-    assert [message.priority for message in queue.peek(9)] == [127, 1, 0]
-    assert "The label priority is ignored" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("declared", "given", "is_delayed"),
-    [
-        ({"retry_on_error": True, "delay": 600}, {}, False),
-        ({"retry_on_error": True, "delay": 600}, {"delay": 900}, True),
-        ({"retry_on_error": True}, {"delay": 600}, True),
-        ({"retry_on_error": False, "delay": 600}, {}, True),
-        ({"delay": 600}, {}, True),
-    ],
-)
-def test_only_a_decorators_back_off_delays_no_first_run(broker, queue, declared, given, is_delayed):
-    task = broker.register_task(lambda: None, "task", **declared)
-
-    async def main():
-        await task.kicker().with_labels(**given).kiq()
-        await broker.shutdown()
-
-    asyncio.run(main())
-    assert queue.stats()["delayed"] == is_delayed
-
-
-def test_a_decorators_back_off_delays_the_retry(broker, queue):
-    broker.add_middlewares(SmartRetryMiddleware())
-    task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, delay=600)
-
-    async def main():
-        async with working(broker):
-            await task.kiq()
-            await eventually(lambda: queue.stats()["delayed"], "the retry")
-
-    asyncio.run(main())
-    assert queue.retrying()[0].failure.type == "ZeroDivisionError"
-
-
-def test_a_refused_requeue_is_not_held_with_manual_acks(broker, queue):
-    @broker.task("again")
-    async def again(context: Context = TaskiqDepends()):  # noqa: B008
-        queue.configure(max_length=1)
-        queue.put(b"later", delay=600)
-        await context.requeue()
-
-    async def main():
-        async with working(broker, ack_type=AcknowledgeType("manual")):
-            await again.kiq()
-            await eventually(queue.retrying, "the nack")
-
-    asyncio.run(main())
-    assert queue.retrying()[0].failure.type == "Full"
-
-
-def test_a_sync_task_that_shuts_the_broker_down_stops_no_worker(broker, queue):
-    child = broker.register_task(lambda: "child", "child")
-
-    async def send():
-        await broker.startup()
-        await child.kiq()
-        await broker.shutdown()
-
-    parent = broker.register_task(lambda: asyncio.run(send()), "parent")
-
-    async def main():
-        async with working(broker):
-            await parent.kiq()
-            await eventually(lambda: queue.stats()["acked"] == 2, "both tasks")
-
-    asyncio.run(main())
-    assert queue.stats()["redelivered"] == 0
-
-
-def test_a_brokers_listeners_share_a_client(broker):
-    task = broker.register_task(lambda: None, "task")
-
-    async def main():
-        for _ in range(10):
-            await task.kiq()
-            async with contextlib.aclosing(broker.listen()) as messages:
-                await (await anext(messages)).ack()
-        assert len(os.listdir("/dev/fd")) < descriptors + 80
-        await broker.shutdown()
-
-    descriptors = len(os.listdir("/dev/fd"))
     asyncio.run(main())
 
 

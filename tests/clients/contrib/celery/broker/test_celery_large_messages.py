@@ -3,7 +3,6 @@
 import uuid
 
 import pytest
-from celery import Celery
 from kombu import Connection, Queue
 
 import coterie
@@ -55,35 +54,12 @@ def send(connection, queue):
     return lambda body=TEXT, **options: connection.Producer().publish(body, "q", **options)
 
 
-def test_it_survives_a_redelivery_and_a_redrive_and_is_freed_by_the_ack(
-    send, queue, stored, parts, sweep
-):
-    send()
-    for settle in ("requeue", "reject"):
-        sweep()
-        message = queue.get(no_ack=False)
-        sweep()
-        assert message.payload == TEXT
-        getattr(message, settle)()
-    sweep()
-    assert stored.redrive() == 1
-    message = queue.get(no_ack=False)
-    assert message.payload == TEXT and len(parts) == 5
-    message.ack()
-    assert not len(parts)
-
-
 def test_a_small_message_takes_no_other_request(send, queue, monkeypatch):
     monkeypatch.setattr(queue.channel, "_large", None)
     send("x" * 700_000)
     message = queue.get(no_ack=False)
     message.ack()
     assert len(message.payload) == 700_000
-
-
-def test_a_consumer_without_acks_frees_it(send, queue, parts):
-    send()
-    assert queue.get(no_ack=True).payload == TEXT and not len(parts)
 
 
 def test_a_stale_ack_frees_nothing(send, queue, stored):
@@ -96,37 +72,6 @@ def test_a_stale_ack_frees_nothing(send, queue, stored):
     first.ack()
     second.requeue()
     assert queue.get(no_ack=False).payload == TEXT
-
-
-@pytest.mark.parametrize("end", ["purge", "delete", "discard", "expire", "overflow"])
-def test_a_sweep_frees_it_however_it_left_a_busy_queue(send, queue, stored, parts, sweep, end):
-    send(expiration=0.2 if end == "expire" else None)
-    if end == "discard":
-        queue.get(no_ack=False).reject()
-        stored.purge(dead=True)
-    elif end == "expire":
-        until(lambda: stored.stats()["expired"], "it expires")
-    elif end == "overflow":
-        stored.configure(max_length=1, on_full="drop_oldest")
-    else:
-        getattr(stored, end)()
-    send(TEXT + "kept")
-    sweep()
-    assert len(parts) == 5
-    assert queue.get(no_ack=False).payload == TEXT + "kept"
-
-
-def test_celerys_purge_frees_it_at_once(send, queue, parts):
-    send()
-    assert queue.purge() == 1 and not len(parts)
-
-
-def test_a_sender_frees_what_earlier_messages_left(url, send, stored, parts):
-    send()
-    stored.purge()
-    with Connection(url) as sender:
-        sender.Producer().publish(TEXT, "q")
-    assert len(parts) == 5
 
 
 def test_a_worker_sweeps_until_its_connection_closes(url, send, stored, parts, monkeypatch):
@@ -205,13 +150,3 @@ def test_missing_parts_make_a_dead_letter_and_an_outage_does_not(
     parts.delete(next(parts.keys("chunk.")))
     assert queue.get(no_ack=False) is None
     assert "parts are missing" in stored.dead_letters()[0].reason
-
-
-def test_unconfirmed_tasks_keep_their_order_and_a_large_one_its_eta(url, queue, stored):
-    with Celery(broker=url, set_as_current=False) as app:
-        app.conf.broker_transport_options = {"confirm_publish": False}
-        for text in ("a", TEXT, "b"):
-            app.send_task("t", [text], queue="q")
-        app.send_task("t", [TEXT], queue="q", countdown=600)
-        assert [len(queue.get(no_ack=True).payload[0][0]) for _ in range(3)] == [1, len(TEXT), 1]
-    assert stored.stats()["delayed"] == 1
