@@ -112,7 +112,9 @@ class LockRoutes:
         async with self._sessions.session_for(request, body.session, body.ttl) as session:
             return await self._acquire(name, body, session, _request_id(request))
 
-    async def _acquire(self, name: str, body: LockBody, session: Session, request_id: bytes) -> Response:
+    async def _acquire(
+        self, name: str, body: LockBody, session: Session, request_id: bytes
+    ) -> Response:
         begin = self._cluster.acquire if body.timeout else self._cluster.try_acquire
         acquisition = begin(session.principal, name, body.shared, body.transaction or 0, request_id)
         try:

@@ -21,11 +21,15 @@ _STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _DOTS = frozenset((".", ".."))
 PARAMETERS_MAX = 16
 
-LOCK_VERBS = frozenset(
-    "acquire lock trylock try take obtain claim hold wait shared exclusive release unlock free"
-    " extend renew refresh keepalive heartbeat status holder holders owner".split()
-)
-KEY_VERBS = frozenset("get set put delete del ttl expire touch incr increment decr cas".split())
+LOCK_VERBS = frozenset((
+    "acquire", "lock", "trylock", "try", "take", "obtain", "claim", "hold", "wait", "shared",
+    "exclusive", "release", "unlock", "free", "extend", "renew", "refresh", "keepalive",
+    "heartbeat", "status", "holder", "holders", "owner",
+))  # fmt: skip
+KEY_VERBS = frozenset((
+    "get", "set", "put", "delete", "del", "ttl", "expire", "touch", "incr", "increment", "decr",
+    "cas",
+))  # fmt: skip
 _LEADING_VERBS = frozenset(("acquire", "release", "unlock"))
 
 

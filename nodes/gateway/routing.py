@@ -3,9 +3,9 @@
 A resource is one module with the routes under one first path segment; `server.py` lists them. A
 handler's `@route` declaration gives its checks and its OpenAPI operation, so the two agree.
 
-Paths are matched before percent-decoding, so any name can be expressed. A slash in a name is written
-as %2F, or a guessed route such as /queue/jobs/put would act on another name. Only a lock's name and
-a cache's key may have plain slashes (`paths.nested_name`).
+Paths are matched before percent-decoding, so any name can be expressed. A slash in a name must be
+%2F, or a guessed route such as /queue/jobs/put would act on another name. Only a lock's name and a
+cache's key may have plain slashes (`paths.nested_name`).
 """
 
 from __future__ import annotations

@@ -22,7 +22,9 @@ SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)
 
 KINDS = ("semaphore", "event", "barrier", "condition", "election")
 
-_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS, _DELETED_FENCES, _FLOORS, _KEPT_EVENTS = range(8)
+(
+    _PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS, _DELETED_FENCES, _FLOORS, _KEPT_EVENTS,
+) = range(8)  # fmt: skip
 """The parts of a snapshot, in order."""
 
 Key: TypeAlias = tuple[int, str]
