@@ -18,7 +18,7 @@ from typing import Any
 from ....bus.timers import monotonic, timeout
 from ...core.records import Call
 from ...core.topics.records import PublishRequest
-from ...errors import CoterieError, PermissionDenied, Unsupported, unexpected
+from ...errors import CoterieError, PermissionDenied, unexpected
 from ...runtime.channel import Channel, on_loop
 from ...runtime.sync_api import blocking
 from ...topics import AsyncTopic
@@ -93,7 +93,7 @@ class Announcements:
             self._on_error(unexpected(call.result))
 
     def _on_error(self, error: BaseException) -> None:
-        if isinstance(error, PermissionDenied | Unsupported):
+        if isinstance(error, PermissionDenied):
             if not self._refused_until:
                 logger.info("Results are found only by polling: %s", error)
             self._refused_until = monotonic() + REFUSED_S

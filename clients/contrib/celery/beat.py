@@ -113,7 +113,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             configured = entry.last_run_at  # given to `add`
         if (record := self._runs.get(key)) is None:
             first = configured or entry.last_run_at
-            # Earlier releases ignored `global_keyprefix`.
+            # The record may be stored without `global_keyprefix`.
             earlier = self._unprefixed_runs.get(key)
             self._runs.add(key, earlier or (first.isoformat(), entry.total_run_count))
             record = self._runs[key]
@@ -121,7 +121,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if configured and recorded == _utc(configured):  # a start date, not a clock's reading
             return recorded, count
         elapsed, now = age(self._runs, key), _now(entry)
-        if elapsed is None:  # a new record, or one of an earlier release
+        if elapsed is None:  # The record has no TTL yet.
             elapsed = min(max(0.0, (now - recorded).total_seconds()), LIFETIME_S / 2)
             self._runs.touch(key, LIFETIME_S - elapsed)
         measured = now - timedelta(seconds=max(0.0, elapsed))

@@ -2,7 +2,7 @@
 """Keeps a message that fits no queue in the durable cache `celery.messages`, as a large value.
 
 The queue gets a *stub* with the value's key, so redeliveries and redrives need nothing more. A stub
-has no `properties`. Workers of earlier releases therefore make it a dead letter, and do not ack it.
+has no `properties`.
 
 Whoever acks a stub frees the value. But a message can also be purged, expire or be discarded. So
 the value's head names the queue and the message's id, and `sweep` asks the queue about those.
@@ -23,7 +23,7 @@ from kombu.utils import json
 
 from ....bus.timers import monotonic
 from ....protocols.queue.admission import BODY_BYTES_MAX
-from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge, Unsupported
+from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge
 from ...queues.queue import PEEK_MAX, Queue
 from ..large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
 from .cluster import Cluster, stored_name
@@ -159,16 +159,13 @@ class LargeMessages:
 
 
 def _keys_without_message(queue: Queue, entries: list[_Entry]) -> list[str]:
-    """Without an id, or below cluster version 8, only an empty queue proves it."""
+    """Without an id, only an empty queue proves it."""
     stats = queue._get_stats()
     if stats is None or not (stats.ready or stats.delayed or stats.leased or stats.dead):
         return [entry.key for entry in entries]
     keys = {entry.message: entry.key for entry in entries if entry.message is not None}
     ids = list(keys)
-    try:
-        for start in range(0, len(ids), PEEK_MAX):
-            for message in queue._may_hold(ids[start : start + PEEK_MAX]):
-                del keys[message]
-    except Unsupported:
-        return []
+    for start in range(0, len(ids), PEEK_MAX):
+        for message in queue._may_hold(ids[start : start + PEEK_MAX]):
+            del keys[message]
     return list(keys.values())

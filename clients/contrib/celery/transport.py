@@ -36,10 +36,10 @@ from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .broker.own_queues import is_known_only_by_name
 from .broker.retry_guard import RetryGuard
 from .broker.unacked import Held, Unacked
-from .broker.unprefixed import MARK, Adoption, Mover
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
 from .large_messages import LargeMessages, PartsMissing
+from .migration.unprefixed import MARK, Adoption, Mover
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing

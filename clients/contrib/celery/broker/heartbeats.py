@@ -2,7 +2,7 @@
 
 A consumer of heartbeats subscribes to its exchange's topic, and then says so with one more binding,
 whose key is `SUBSCRIBED`. Publishers skip the queues that have it. The consumer still reads its
-queue. So an earlier release, or a user who may not use the topic, works on either side.
+queue. So a user who may not use the topic works on either side.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from .....bus.timers import monotonic
-from ....errors import CoterieError, PermissionDenied, Unsupported
+from ....errors import CoterieError, PermissionDenied
 from ....runtime.channel import Channel, on_loop
 from ....runtime.sync_api import blocking
 from ....topics import AsyncSubscription, AsyncTopic
@@ -132,7 +132,7 @@ class Heartbeats:
     def _unless_refused(self) -> Iterator[None]:
         try:
             yield
-        except (PermissionDenied, Unsupported) as error:
+        except PermissionDenied as error:
             self._refused_until = monotonic() + REFUSED_S
             _warn_once(str(error))
 

@@ -12,7 +12,7 @@ start below zero by the number of parts, so that a part with a negative slot nee
 |---|---|
 | `counter` | run * 2**32 + the last slot taken |
 | a slot's number | A record, which may be a large value, or `VOID` |
-| `header` | A `Header`. Absent if an earlier release started the chord; its run is 0 |
+| `header` | A `Header`. Absent in run 0, which has only a saved group and digests |
 | `size` | The number of parts, without added ones |
 | `added.ID`, `added` | Marks an added part; counts such marks, possibly too few |
 | `adder.ID` | Marks a task that may have added parts, in any run |
@@ -42,8 +42,8 @@ class Header(NamedTuple):
     first_slot: int = 1
     nested: bool = True
     """The saved group gives the shape of the body's argument."""
-    compatible: bool = True
-    """Parts are also counted as workers of earlier releases count them."""
+    has_digests: bool = True
+    """Some parts may be counted only in migration/chord_digests.py."""
 
 
 class Progress(NamedTuple):

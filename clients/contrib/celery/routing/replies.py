@@ -1,7 +1,7 @@
 """Routes the replies to control commands by name, which saves the commits of a declaration.
 
 kombu declares, binds and deletes a reply queue for each command, and container probes send commands
-all day. If every worker is of a release with this module, that queue stays out of the catalog. A
+all day. If every worker's ID says so (owners.py), that queue stays out of the catalog. A
 worker that finds no binding sends to the queue that the routing key implies.
 
 A late reply or a killed caller leaves such a queue behind. Their common prefix lets a sweep find

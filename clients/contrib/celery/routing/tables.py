@@ -1,8 +1,7 @@
 """JSON objects in a cache, and tables that spread over several of them as they grow.
 
-Releases up to 0.5 keep a whole table in one value, here called its *head*, and read nothing else.
-So a table starts there, and rows that find no room go to *shards*, by the hash of their names. An
-earlier release may add a row to the head that a shard has too, so readers merge the two.
+A table starts in one value, its *head*. Rows that find no room there go to *shards*, by the hash of
+their names. A row may be in both, so readers merge the two.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ SHARDS = 128
 HAS_SHARDS = ""
 """A row of the head, so that a small table costs one read. No queue or exchange has this name."""
 HEAD_BYTES_MAX = VALUE_BYTES_MAX * 15 // 16
-"""The rest is for rows that grow, and for those of earlier releases."""
+"""The rest is for rows that grow."""
 CACHED_MAX = 2_000
 CONFLICT = RetryPolicy(0.01, max_s=0.5, jitter_from_s=0.0)
 JITTER = random.SystemRandom()
@@ -84,8 +83,7 @@ def edit(cache: Cache, key: str, changes: Callable[[Rows], Rows]) -> Rows:
 
 
 class Table:
-    """`merge(in_head, in_shard)` joins two copies of a row. Earlier releases take the row `blank`
-    for one without effect."""
+    """`merge(in_head, in_shard)` joins two copies of a row. The row `blank` has no effect."""
 
     def __init__(
         self, cache: Cache, name: str, merge: Callable[[Any, Any], Any], blank: Any

@@ -36,7 +36,7 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     if not (queues := queues_of(panel.consumer.task_consumer)):
         return tasks
     room = LISTED_BYTES_MAX - _reply_size(panel, tasks)
-    streams = [zip(repeat(one.name), soonest_first(one, room * READ_PER_LISTED)) for one in queues]
+    streams = [zip(repeat(one.name), soonest_first(one)) for one in queues]
     seen: set[tuple[str, int]] = set()
     listed: list[tuple[float, dict[str, Any]]] = []
     for name, row in heapq.merge(*streams, key=lambda pair: eta_of(pair[1])):

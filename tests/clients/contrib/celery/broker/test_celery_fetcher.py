@@ -6,14 +6,6 @@ import pytest
 from kombu import Connection, Queue
 
 from support.processes import until
-from support.releases import RELEASES, Installation, finish
-
-OLD_CLUSTER = """
-import sys, coterie
-with coterie.LocalCluster(1) as cluster:
-    print(cluster.endpoints[0], flush=True)
-    sys.stdin.read()
-"""
 
 
 def connect(endpoint, **options):
@@ -60,20 +52,3 @@ def test_a_cancelled_queue_gives_back_its_buffered_messages_and_their_room(conne
         drain(connection, got, 2)
     assert [message.payload for message in got] == ["b", "b"]
     assert [one.deliveries for one in connection.transport.cluster.queue("a").peek(9)] == [0, 0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_nodes_of_a_release_serve_the_queues_in_order(old_source, tmp_path):
-    nodes, got = Installation(tmp_path / "old", old_source).start("-c", OLD_CLUSTER), []
-    try:
-        with connect(nodes.stdout.readline().strip(), queue_order_strategy="sorted") as connection:
-            client = connection.connect().cluster.client
-            send(connection, "cab" * 3)
-            with consumer(connection, "dcba", got, prefetch_count=2):
-                assert work(connection, got, 9) == list("aaabbbccc")
-                send(connection, "da")
-                assert sorted(work(connection, got, 11)[9:]) == ["a", "d"]
-        client.close()
-    finally:
-        finish(nodes)

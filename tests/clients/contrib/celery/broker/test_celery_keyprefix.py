@@ -15,8 +15,8 @@ from kombu import Exchange, Queue
 
 from coterie.clients.contrib.celery import transport
 from coterie.clients.contrib.celery.beat import Scheduler
-from coterie.clients.contrib.celery.broker.unprefixed import Mover
 from coterie.clients.contrib.celery.cluster import cluster_at
+from coterie.clients.contrib.celery.migration.unprefixed import Mover
 
 from support.clusters import new_cluster
 from support.processes import until
@@ -138,13 +138,13 @@ def test_a_worker_gets_the_tasks_of_an_earlier_release_with_their_etas(sites):
 
 
 @pytest.mark.parametrize("backlog", [[], ["old"]])
-def test_tasks_sent_after_the_first_start_are_taken_only_on_request(sites, caplog, backlog):
+def test_tasks_sent_after_the_first_start_are_taken_only_on_request(sites, backlog):
     for name in backlog:
         send_as_released(sites, name)
     assert [take(sites.open("staging:")) for _ in backlog or [0]] == (backlog or [None])
     send_as_released(sites, "new")
     until(lambda: not sites.unprefixed.stats()["consumers"], "the mover has left")
-    assert take(sites.open("staging:")) is None and "adopt_unprefixed" in caplog.text
+    assert take(sites.open("staging:")) is None
     assert take(sites.open("live:", adopt_unprefixed=False)) is None
     assert take(sites.open("staging:", adopt_unprefixed=True)) == "new"
 
@@ -168,7 +168,7 @@ def test_nothing_is_taken_from_a_queue_that_has_a_worker(sites):
 
 
 def test_the_mover_does_not_mistake_itself_for_a_worker(sites, monkeypatch):
-    monkeypatch.setattr("coterie.clients.contrib.celery.broker.unprefixed.BATCH", 1)
+    monkeypatch.setattr("coterie.clients.contrib.celery.migration.unprefixed.BATCH", 1)
     for name in "ab":
         send_as_released(sites, name)
     staging = sites.open("staging:")
@@ -204,9 +204,8 @@ def test_a_user_needs_rules_only_for_its_own_prefix(tmp_path):
                 assert take(app) == "charge"
 
 
-@pytest.mark.parametrize(("expects_more", "checked"), [(True, 100), (False, 1)])
-def test_idle_queues_take_turns_unless_old_senders_are_expected(expects_more, checked):
+def test_idle_queues_take_turns():
     mover = Mover(lease_s=10)
     for _ in range(100):
-        mover._served_at[Mock(has_waiting=False, expects_more=expects_more)] = -10
-    assert len(mover._take_due()) == checked
+        mover._served_at[Mock(has_waiting=False)] = -10
+    assert len(mover._take_due()) == 1

@@ -84,19 +84,6 @@ def test_a_worker_sweeps_until_its_connection_closes(url, send, stored, parts, m
     until(lambda: not thread.is_alive(), "the thread ends")
 
 
-def test_an_older_cluster_frees_it_once_the_queue_is_empty(send, stored, parts, sweep, monkeypatch):
-    def refuse(*_):
-        raise coterie.Unsupported("needs cluster version 8")
-
-    monkeypatch.setattr(StoredQueue, "_may_hold", refuse)
-    send()
-    sweep()
-    assert len(parts) == 5
-    stored.purge()
-    sweep()
-    assert not len(parts)
-
-
 @pytest.mark.parametrize("is_queued", [True, False])
 def test_a_sender_that_never_learns_the_id_loses_and_leaks_nothing(
     send, queue, parts, sweep, monkeypatch, is_queued

@@ -43,7 +43,7 @@ class Intercepted:
 
 
 class ReleasedBackend(KeyValueStoreBackend):
-    """Stores and counts as the backend of the last release did."""
+    """Stores and counts as the backend of release 0.1 did."""
 
     key_t = staticmethod(bytes_to_str)
     supports_native_join = implements_incr = True
@@ -140,13 +140,6 @@ def site(cluster):
     return Site(cluster)
 
 
-@pytest.fixture(params=["small", "large"])
-def sized(request, cluster):
-    """Only small chords are also counted in the released format."""
-    options = {"compatible_chord_size": 0} if request.param == "large" else {}
-    return Site(cluster, result_backend_transport_options=options)
-
-
 @pytest.fixture
 def worker(monkeypatch):
     """Makes this process count as a worker. Set its item 0 to stop it."""
@@ -165,30 +158,30 @@ def failing(times, error=Unavailable):
     return hook
 
 
-def test_the_body_gets_results_in_header_order_once_despite_redeliveries(sized):
-    sized.start(["a", "b", "c"])
+def test_the_body_gets_results_in_header_order_once_despite_redeliveries(site):
+    site.start(["a", "b", "c"])
     for task_id, index in [("c", 2), ("c", 2), ("a", 0), ("c", 2), ("a", 0)]:
-        sized.done(task_id, index, ignore_result=task_id == "a")
-    assert sized.sent == []
+        site.done(task_id, index, ignore_result=task_id == "a")
+    assert site.sent == []
     for task_id, index in [("b", 1), ("b", 1), ("a", 0)]:
-        sized.done(task_id, index)
-        assert sized.sent == [["A", "B", "C"]]
-    assert sized.result.state == "PENDING"
-    assert not [key for key in sized.cache if key.partition("/")[0][-1].isdigit() and "/" in key]
+        site.done(task_id, index)
+        assert site.sent == [["A", "B", "C"]]
+    assert site.result.state == "PENDING"
+    assert not [key for key in site.cache if key.partition("/")[0][-1].isdigit() and "/" in key]
 
 
-def test_concurrent_parts_and_their_copies_send_one_body(sized):
+def test_concurrent_parts_and_their_copies_send_one_body(site):
     ids = [f"t{n}" for n in range(20)]
-    sized.start(ids)
+    site.start(ids)
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda n: sized.done(ids[n // 3], n // 3), range(60)))
-    assert sized.sent == [[each.upper() for each in ids]]
+        list(pool.map(lambda n: site.done(ids[n // 3], n // 3), range(60)))
+    assert site.sent == [[each.upper() for each in ids]]
 
 
-def test_a_copy_of_the_last_part_waits_while_the_body_is_being_sent(sized):
-    sized.start(["a"])
-    send, claims = sized.app.send_task, []
-    copy = threading.Thread(target=sized.done, args=("a", 0))
+def test_a_copy_of_the_last_part_waits_while_the_body_is_being_sent(site):
+    site.start(["a"])
+    send, claims = site.app.send_task, []
+    copy = threading.Thread(target=site.done, args=("a", 0))
 
     def hook(name, arguments, call):
         if name == "add" and ".claim/" in arguments[0]:
@@ -201,16 +194,16 @@ def test_a_copy_of_the_last_part_waits_while_the_body_is_being_sent(sized):
             until(lambda: len(claims) > 2 or not copy.is_alive(), "the copy tries twice")
         send(*args, **options)
 
-    sized.app.send_task, sized.backend._lease_s = send_slowly, 600
-    with sized.hooked(hook):
-        sized.done("a", 0)
+    site.app.send_task, site.backend._lease_s = send_slowly, 600
+    with site.hooked(hook):
+        site.done("a", 0)
         copy.join()
-    assert sized.sent == [["A"]]
+    assert site.sent == [["A"]]
 
 
-def test_a_part_that_is_overtaken_between_its_two_writes_still_ends_the_chord(sized):
-    sized.start(["a", "b"])
-    overtaking = [lambda: sized.done("b", 1)]
+def test_a_part_that_is_overtaken_between_its_two_writes_still_ends_the_chord(site):
+    site.start(["a", "b"])
+    overtaking = [lambda: site.done("b", 1)]
 
     def hook(name, arguments, call):
         result = call()
@@ -218,10 +211,9 @@ def test_a_part_that_is_overtaken_between_its_two_writes_still_ends_the_chord(si
             overtaking.pop()()
         return result
 
-    sized.backend._store.update = lambda *_: b""  # the released count would also notice
-    with sized.hooked(hook):
-        sized.done("a", 0)
-    assert sized.sent == [["A", "B"]]
+    with site.hooked(hook):
+        site.done("a", 0)
+    assert site.sent == [["A", "B"]]
 
 
 def test_a_nested_header_waits_for_all_parts_and_keeps_its_shape(site):
@@ -251,42 +243,42 @@ def test_a_generator_header_is_not_read_and_ends_only_when_its_size_is_known(sit
     assert site.sent == [["A", "B"]]
 
 
-def test_a_chord_can_start_again_while_its_last_run_is_finishing(sized):
-    sized.start(["a"])
-    send = sized.app.send_task
+def test_a_chord_can_start_again_while_its_last_run_is_finishing(site):
+    site.start(["a"])
+    send = site.app.send_task
 
     def send_and_restart(*args, **options):
-        sized.app.send_task = send
-        sized.start(["a"], group=sized.group)
+        site.app.send_task = send
+        site.start(["a"], group=site.group)
 
-    sized.app.send_task = send_and_restart
-    sized.done("a", 0)
-    sized.done("a", 0)
-    assert sized.sent == [["A"]]
+    site.app.send_task = send_and_restart
+    site.done("a", 0)
+    site.done("a", 0)
+    assert site.sent == [["A"]]
 
 
 @pytest.mark.parametrize("how", ["failed", "revoked"])
-def test_a_bad_part_fails_the_body_and_calls_its_errback_once_after_all_parts(sized, how):
+def test_a_bad_part_fails_the_body_and_calls_its_errback_once_after_all_parts(site, how):
     errors = []
 
-    @sized.app.task(shared=False)
+    @site.app.task(shared=False)
     def errback(request, error, traceback):
         errors.append(error)
 
-    sized.start(["a", "b"])
-    sized.body.link_error(errback.s())
+    site.start(["a", "b"])
+    site.body.link_error(errback.s())
     if how == "failed":
-        sized.backend.mark_as_failure("a", KeyError("x"), request=sized.request("a", 0))
+        site.backend.mark_as_failure("a", KeyError("x"), request=site.request("a", 0))
     else:
-        sized.backend.mark_as_revoked("a", request=sized.request("a", 0))
-    assert sized.result.state == "PENDING"
-    sized.done("b", 1)
-    sized.done("b", 1)
+        site.backend.mark_as_revoked("a", request=site.request("a", 0))
+    assert site.result.state == "PENDING"
+    site.done("b", 1)
+    site.done("b", 1)
     with pytest.raises(ChordError, match="Dependency a raised"):
-        sized.result.get(0.1)
+        site.result.get(0.1)
     [error] = errors
     assert type(error.__cause__).__name__ == ("KeyError" if how == "failed" else "TaskRevokedError")
-    assert sized.sent == []
+    assert site.sent == []
 
 
 def test_a_body_that_cannot_be_sent_fails(site):
@@ -327,33 +319,33 @@ def test_a_result_over_the_limit_is_an_encode_error(site):
     assert not len(site.cache)
 
 
-def test_added_parts_are_waited_for(sized):
-    sized.start(["a", "b"])
-    request = sized.request("a", 0)
+def test_added_parts_are_waited_for(site):
+    site.start(["a", "b"])
+    request = site.request("a", 0)
     for task_id in "xxy":
-        sized.add(request, task_id)
-    sized.done("x", 0)
-    sized.backend.mark_as_done("a", "A", request)
-    sized.done("b", 1)
-    assert sized.sent == []
-    sized.done("y", 0)
-    assert sized.sent == [["X", "A", "Y", "B"]]
+        site.add(request, task_id)
+    site.done("x", 0)
+    site.backend.mark_as_done("a", "A", request)
+    site.done("b", 1)
+    assert site.sent == []
+    site.done("y", 0)
+    assert site.sent == [["X", "A", "Y", "B"]]
 
 
-def test_parts_added_by_a_delivery_that_died_are_replaced_by_those_of_the_next(sized):
-    sized.start(["a"])
-    first = sized.request("a", 0)
+def test_parts_added_by_a_delivery_that_died_are_replaced_by_those_of_the_next(site):
+    site.start(["a"])
+    first = site.request("a", 0)
     for task_id in ("sent", "again", "unsent"):
-        sized.add(first, task_id)
-    sized.done("sent", 0)
-    second = sized.request("a", 0, delivery_info={"redelivered": True})
+        site.add(first, task_id)
+    site.done("sent", 0)
+    second = site.request("a", 0, delivery_info={"redelivered": True})
     for task_id in ("again", "new"):
-        sized.add(second, task_id)
-    sized.backend.mark_as_done("a", "A", second)
-    sized.done("new", 0)
-    assert sized.sent == []
-    sized.done("again", 0)
-    assert sized.sent == [["A", "NEW", "AGAIN"]]
+        site.add(second, task_id)
+    site.backend.mark_as_done("a", "A", second)
+    site.done("new", 0)
+    assert site.sent == []
+    site.done("again", 0)
+    assert site.sent == [["A", "NEW", "AGAIN"]]
 
 
 @pytest.mark.parametrize("error", [WorkerLostError(), TimeLimitExceeded(1)], ids=repr)
@@ -365,37 +357,37 @@ def test_a_killed_task_fails_the_chord_without_the_part_it_was_adding(site, erro
 
 
 @pytest.mark.parametrize("rerun", ["redelivered", "retried"])
-def test_an_unsent_part_is_not_waited_for_if_the_rerun_adds_none(sized, rerun):
-    sized.start(["a"])
-    sized.add(sized.request("a", 0), "unsent")
+def test_an_unsent_part_is_not_waited_for_if_the_rerun_adds_none(site, rerun):
+    site.start(["a"])
+    site.add(site.request("a", 0), "unsent")
     if rerun == "retried":
-        sized.backend.on_chord_part_lost(sized.request("a", 0))
-    sized.done("a", 0, retries=int(rerun == "retried"), delivery_info={rerun: True})
-    assert sized.sent == [["A"]]
+        site.backend.on_chord_part_lost(site.request("a", 0))
+    site.done("a", 0, retries=int(rerun == "retried"), delivery_info={rerun: True})
+    assert site.sent == [["A"]]
 
 
-def test_the_parts_of_a_task_that_was_counted_stand_if_its_process_dies(sized):
-    sized.start(["a"])
-    request = sized.request("a", 0, ignore_result=True)
-    sized.add(request, "x")
-    sized.backend.mark_as_done("a", "A", request)
-    sized.backend.mark_as_failure("a", WorkerLostError(), request=sized.request("a", 0))
-    assert sized.sent == []
-    sized.done("x", 0)
-    assert sized.sent == [["A", "X"]]
+def test_the_parts_of_a_task_that_was_counted_stand_if_its_process_dies(site):
+    site.start(["a"])
+    request = site.request("a", 0, ignore_result=True)
+    site.add(request, "x")
+    site.backend.mark_as_done("a", "A", request)
+    site.backend.mark_as_failure("a", WorkerLostError(), request=site.request("a", 0))
+    assert site.sent == []
+    site.done("x", 0)
+    assert site.sent == [["A", "X"]]
 
 
 @pytest.mark.parametrize("sent", [True, False])
-def test_parts_added_by_a_repeat_of_a_counted_task_are_left_out(sized, sent):
-    sized.start(["a", "b"])
-    request = sized.request("a", 0)
-    sized.add(request, "first")
-    sized.backend.mark_as_done("a", "A", request)
-    sized.done("first", 0)
-    sized.add(sized.request("a", 0, delivery_info={"redelivered": True}), "late")
-    sized.done("b", 1)
-    sized.done("late" if sent else "a", 0, delivery_info={"redelivered": True})
-    assert sized.sent == [["A", "FIRST", "B"]]
+def test_parts_added_by_a_repeat_of_a_counted_task_are_left_out(site, sent):
+    site.start(["a", "b"])
+    request = site.request("a", 0)
+    site.add(request, "first")
+    site.backend.mark_as_done("a", "A", request)
+    site.done("first", 0)
+    site.add(site.request("a", 0, delivery_info={"redelivered": True}), "late")
+    site.done("b", 1)
+    site.done("late" if sent else "a", 0, delivery_info={"redelivered": True})
+    assert site.sent == [["A", "FIRST", "B"]]
 
 
 def test_a_failure_passed_down_a_chain_counts_after_the_worker_died(site):
@@ -481,10 +473,10 @@ def test_a_retry_that_a_stopping_worker_cannot_send_requeues_the_task(site, monk
 @pytest.mark.parametrize("fault", [Died, Indeterminate])
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_fault_after_any_call_neither_stalls_a_chord_nor_ends_it_early(
-    sized, worker, fault, victim
+    site, worker, fault, victim
 ):
-    sized.backend._lease_s = 0.2
-    sized.app.conf.result_backend_max_sleep_between_retries_ms = 0
+    site.backend._lease_s = 0.2
+    site.app.conf.result_backend_max_sleep_between_retries_ms = 0
     for step in itertools.count():
         ids, calls = [f"a{step}", f"b{step}"], itertools.count()
 
@@ -494,19 +486,19 @@ def test_a_fault_after_any_call_neither_stalls_a_chord_nor_ends_it_early(
                 raise fault("injected")
             return result
 
-        sized.start(ids)
+        site.start(ids)
         for index, task_id in enumerate(ids):
-            assert sized.sent == []
+            assert site.sent == []
             if index != victim:
-                sized.done(task_id, index)
+                site.done(task_id, index)
                 continue
             try:
-                with sized.hooked(hook):
-                    sized.done(task_id, index)
+                with site.hooked(hook):
+                    site.done(task_id, index)
             except Died:
-                sized.done(task_id, index)
+                site.done(task_id, index)
         expected = [each.upper() for each in ids]
-        assert sized.sent == [expected] or (fault is Died and sized.sent == [expected] * 2)
+        assert site.sent == [expected] or (fault is Died and site.sent == [expected] * 2)
         if next(calls) <= step:
             break
     assert step >= 3
@@ -522,7 +514,7 @@ def test_a_part_of_a_large_chord_touches_three_keys(site):
 
 @pytest.mark.parametrize("cause", ["redeliveries", "additions"])
 def test_the_log_is_not_read_again_for_each_part(cluster, cause):
-    site = Site(cluster, result_backend_transport_options={"compatible_chord_size": 0})
+    site = Site(cluster)
     count, request = 30, None
     site.start([f"t{n}" for n in range(count)] if cause == "redeliveries" else ["adder"])
     if cause == "redeliveries":
@@ -554,23 +546,19 @@ def test_all_keys_expire_and_a_later_part_renews_them(cluster, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("starter", ["released", "backend"])
-def test_released_and_new_workers_share_a_chord(site, starter):
-    site.app.set_current()  # the released backend restores groups through it
-    for run, workers in enumerate(itertools.product([site.released, site.backend], repeat=3)):
-        ids = [f"{name}{run}" for name in "abc"]
-        site.start(ids, backend=getattr(site, starter))
-        for index in (2, 0, 1):
-            assert site.sent == []
-            for _ in range(2):
-                site.done(ids[index], index, workers[index])
-        for backend in (site.released, site.backend):
-            site.done(ids[0], 0, backend)
-        assert site.sent == [[each.upper() for each in ids]]
+@pytest.mark.parametrize("finished", range(3))
+def test_a_chord_that_has_only_digests_finishes(site, finished):
+    site.start("abc", backend=site.released)
+    for position, index in enumerate((2, 0, 1)):
+        assert site.sent == []
+        for _ in range(2):
+            site.done("abc"[index], index, site.released if position < finished else site.backend)
+    site.done("a", 0)
+    assert site.sent == [["A", "B", "C"]]
 
 
 @pytest.mark.parametrize("first", ["released", "backend"])
-def test_a_nested_chord_of_the_last_release_finishes(site, first):
+def test_a_nested_chord_that_has_only_digests_finishes(site, first):
     site.start(["a", ["b", "c"]], backend=site.released)
     site.backend.set_chord_size(site.group, 2)
     site.done("a", 0, getattr(site, first))

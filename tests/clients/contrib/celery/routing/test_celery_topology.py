@@ -189,11 +189,8 @@ def test_a_deleted_queue_does_not_wait_for_a_rare_renewal(connection, view):
     assert connection.transport.cluster.queue("a").qsize() == 1
 
 
-def test_a_stored_list_of_all_queues_is_split_once_the_deploy_is_over(view, cache):
+def test_a_stored_list_of_all_queues_is_split(view, cache):
     store_as_released(cache, 20)
-    sweep(view)
-    assert len(json.loads(cache["queues"])) == 20
-    assert cache.delete(catalog.MIXED)
     sweep(view)
     assert len(json.loads(cache["queues"])) == 3 and len(view.queues()) == 20
 

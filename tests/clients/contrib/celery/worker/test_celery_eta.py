@@ -140,9 +140,7 @@ def test_the_soonest_tasks_of_all_queues_are_listed(panel, monkeypatch, can_sort
     assert 10 < len(found) < 40 and found == list(range(1, len(found) + 1))
 
 
-def test_nothing_is_read_from_an_old_cluster_or_another_broker(panel):
-    old = SimpleNamespace(_get_stats=lambda: SimpleNamespace(delayed=1, idle=None))
-    assert not list(eta.delayed_pages(old))
+def test_nothing_is_read_from_another_broker(panel):
     with panel.app.connection("memory://") as other:
         panel.consumer.task_consumer = panel.app.amqp.TaskConsumer(other)
         assert listed(panel) == []
@@ -177,7 +175,7 @@ def test_a_search_continues_past_unreadable_bodies():
 
 def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
     sent = send(panel, "x" * 100_000)
-    pages = iter(list(eta.soonest_first(panel.queue, 0)) * 100)
+    pages = iter(list(eta.soonest_first(panel.queue)) * 100)
     monkeypatch.setattr(scheduled, "soonest_first", lambda *_: pages)
     assert listed(panel) == [sent]
     assert len(list(pages)) > 80
@@ -194,12 +192,3 @@ def test_a_search_is_requested_once_a_queue_has_been_added():
     step.obj = sweeper
     worker.add_task_queue("more")
     assert early == [False, False] and sweeper.requested.is_set()
-
-
-def test_an_older_leader_is_not_asked_to_sort():
-    row = SimpleNamespace(body=b"")
-    old = SimpleNamespace(
-        _get_stats=lambda: SimpleNamespace(delayed=1, idle=0, consumers=1, recently_expired=None),
-        _peek_delayed=lambda _: Peeked((row,)),
-    )
-    assert list(eta.soonest_first(old, 999)) == [row]

@@ -29,8 +29,8 @@ from ....errors import Empty, Full
 from ....queues.message import Message
 from ....queues.requests import make_row
 from ....queues.views import PeekedMessage
+from ..broker.delivery import Settlements
 from ..cluster import Cluster, stored_name
-from .delivery import Settlements
 
 logger = logging.getLogger("coterie.celery")
 
@@ -62,13 +62,11 @@ class Adoption:
         self._site = site
         self._queue = queue
         self._last_id = math.inf if later_too else self._read_last_id()
-        self._warned = False
         self.has_waiting = True
-        self.expects_more = later_too
 
     def start(self, mover: Mover) -> None:
         """Keep moving in the background, since a task with an ETA can be taken only when due."""
-        if self._source.stats()["put"] or self._last_id == math.inf:
+        if self._source.stats()["put"]:
             mover.add(self)
 
     def try_batch(self) -> bool:
@@ -84,9 +82,8 @@ class Adoption:
             self._last_id = self._read_last_id()
         stats = self._source.stats()
         self.has_waiting = any(stats[state] for state in WAITING)
-        # `consumers` can include this client, for its previous batch.
-        waiting = stats["consumers"] if stats["idle"] is None else stats["idle"]
-        if not stats["ready"] or waiting or stats["leased"]:
+        # Not `consumers`, which can include this client, for its previous batch.
+        if not stats["ready"] or stats["idle"] or stats["leased"]:
             return False
         if not any(map(self._may_move, self._source.peek(BATCH))):
             return False
@@ -108,12 +105,8 @@ class Adoption:
         return bool(movable)
 
     def _may_move(self, message: Message | PeekedMessage) -> bool:
-        if not _is_from_earlier_release(message):
-            return False
-        if self._last_id is not None and int(message.id) > self._last_id:
-            self._warn_of_later_messages()
-            return False
-        return True
+        is_in_time = self._last_id is None or int(message.id) <= self._last_id
+        return is_in_time and _is_from_earlier_release(message)
 
     def _read_last_id(self) -> int | None:
         """Return an id above those of all messages that were queued before the first call, or None
@@ -135,22 +128,12 @@ class Adoption:
         """Ids rise, so they order messages without a clock. This one expires before it is due."""
         return self._source._put_row(make_row(b"", delay=3600, ttl=0.001), block=False)
 
-    def _warn_of_later_messages(self) -> None:
-        if not self._warned:
-            self._warned = True
-            logger.warning(
-                "An earlier release, which ignores global_keyprefix, is still sending to %r, and "
-                "no worker consumes that queue. If those tasks belong to this site, set the "
-                "transport option adopt_unprefixed to True.",
-                self._source.name,
-            )
-
 
 class Mover:
     """Runs a channel's adoptions on one thread, which ends with the last of them.
 
     Each turn serves those whose queues hold messages, and one of the others, so idle queues add no
-    requests. Only where old senders are expected does it check each queue once per lease.
+    requests.
     """
 
     def __init__(self, lease_s: float) -> None:
@@ -187,8 +170,7 @@ class Mover:
             now, due = monotonic(), []
             oldest = min(self._served_at, key=self._served_at.__getitem__)
             for one, served_at in self._served_at.items():
-                has_turn = one.expects_more or one is oldest
-                if one.has_waiting or (has_turn and served_at + self._lease_s <= now):
+                if one.has_waiting or (one is oldest and served_at + self._lease_s <= now):
                     due.append(one)
             self._served_at |= dict.fromkeys(due, now)
             return due

@@ -1,16 +1,15 @@
-"""How earlier releases count a chord's parts: one value with a digest of each part's id.
+"""How release 0.1 counted a chord's parts: one value with a digest of each part's id.
 
-Their workers send the body when that value is as long as the saved group. Keeping it up to date
-lets them share a chord with newer workers.
+The chord is complete once that value is as long as the saved group. Releases up to 0.8 also kept it
+for small chords. It shows which parts ran without leaving a record in the chord's log.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
-from .store import Store
+from ..results.store import Store
 
 DIGEST_BYTES = 12
 FINISHED = b"finished"
@@ -42,14 +41,3 @@ class Digests:
         value = self._value
         digests = {value[at : at + DIGEST_BYTES] for at in range(0, len(value), DIGEST_BYTES)}
         return digests.issuperset(map(_digest, task_ids))
-
-    @contextlib.contextmanager
-    def finishing(self) -> Iterator[None]:
-        """Mark the chord as finished after the block, unless it was started anew meanwhile."""
-        try:
-            version = self._store.get_with_meta(self._key).version
-        except KeyError:
-            version = 0
-        yield
-        if version:
-            self._store.cas(self._key, FINISHED, version, self._ttl)

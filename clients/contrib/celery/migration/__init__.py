@@ -1,0 +1,1 @@
+"""Reads the tasks, chords and marks that earlier releases left in the cluster."""
