@@ -700,6 +700,7 @@ def test_a_leaving_node_sends_http_callers_elsewhere_if_they_need_its_role(
     monkeypatch.setattr(server, "check_origin", Mock())
     for leaving in (False, True):
         monkeypatch.setattr(permissions, "_is_leaving", Mock(return_value=leaving))
+        assert gateway.about.is_leaving() == leaving
         for name, rights in callers.items():
             monkeypatch.setattr(server, "authenticate", Mock(return_value=rights))
             if leaving and name in refused:

@@ -87,6 +87,8 @@ PATHS = {
     "settings_repaired": "a cache with different settings in its partitions became durable",
     "settings_deleted": "a cache's settings were deleted in all partitions",
     "fence_deleted": "a fence was deleted",
+    "event_forgotten": "a full table forgot an event that was set",
+    "lock_request_repeated": "a lock request was repeated with its id",
     "near_hit": "a near cache served a read",
     "near_bypass": "a busy client read a cold key past its near cache",
     "head_reported": "a cache write reported the head of a large value",

@@ -44,6 +44,7 @@ from .users import Users
 from .violation import Violation
 from .volume import scaled_log_room
 from .workloads.deletions import few_fences
+from .workloads.events import few_events
 from .workloads.pool import ClientPool
 from .workloads.steady_load import SteadyLoad
 
@@ -147,7 +148,7 @@ class Simulation:
     def run(self) -> Summary:
         """Run both phases. Raises `Failed`."""
         try:
-            with scaled_log_room(), few_fences(), warnings.catch_warnings():
+            with scaled_log_room(), few_fences(), few_events(), warnings.catch_warnings():
                 warnings.filterwarnings("ignore", ".* was returned but not cached")  # by memoize
                 self._run_with_faults()
                 self._converge()

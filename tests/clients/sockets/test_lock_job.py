@@ -9,8 +9,13 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
+
+import coterie
+from coterie.clients.cli import locks, supervisor
 
 from support.processes import DEADLINE_S, alive, clean_environment, until
 
@@ -210,3 +215,11 @@ def test_the_job_is_found_without_proc(terminal):
     terminal.type("\x04")  # closes the requests
     assert terminal.code() == 137
     until(lambda: not alive(worker), "init reaps the worker")
+
+
+def test_a_lost_lock_stays_closed_until_its_job_has_been_killed(cluster, name):
+    arguments = [name, "--endpoints", cluster.endpoints[0], "--", "true"]
+    real = coterie.Client.lock
+    with mock.patch.object(coterie.Client, "lock", autospec=True, side_effect=real) as lock:
+        assert CliRunner().invoke(locks.lock, arguments).exit_code == 0
+    assert lock.call_args.kwargs["lock_delay"] > supervisor.KILL_AFTER_S

@@ -37,3 +37,13 @@ def test_metrics_are_rendered_from_a_copy_on_another_thread(monkeypatch):
     monkeypatch.setattr(metrics, "prometheus", render)
     about = About(lambda: {"queue": counts}, None)
     assert asyncio.run(about._render_prometheus(SimpleNamespace(rights=NODE, query={}))) == b"1"
+
+
+def test_health_fails_while_the_node_is_leaving():
+    process = {"health": [], "disk_full": False, "durability": "sync", "insecure": False}
+    status = {"node": "a", "cluster": 1, "process": process, "raft": {"groups": {}}}
+    about = About(lambda: status, lambda: asyncio.sleep(0, 3))
+    assert asyncio.run(about.health(None)).status == 200
+    about.is_leaving = lambda: True
+    response = asyncio.run(about.health(None))
+    assert response.status == 503 and [one.code for one in response.content.reasons] == ["leaving"]

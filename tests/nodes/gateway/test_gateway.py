@@ -60,10 +60,9 @@ def router() -> Router:
         ("GET /lock/a?b?c", "/lock/{name}", "a", "", "b?c"),
         ("PUT /cache/a/b/c", "/cache/{name}/{key}", "a", "b/c", ""),
         ("POST /queue/receive", "/queue/{name}", "receive", "", ""),
-        ("POST /queue/a/ack", "/queue/{name}", "a/ack", "", ""),
-        ("GET /queue/a/receive", "/queue/{name}", "a/receive", "", ""),
-        ("POST /queue/a/receive/receive", "/queue/{name}/receive", "a/receive", "", ""),
-        ("POST /queue/a/b/7/ack", "/queue/{name}/{message}/ack", "a/b", "7", ""),
+        ("POST /queue/a%2Fack", "/queue/{name}", "a%2Fack", "", ""),
+        ("POST /queue/receive/receive", "/queue/{name}/receive", "receive", "", ""),
+        ("POST /queue/a%2Fb/7/ack", "/queue/{name}/{message}/ack", "a%2Fb", "7", ""),
     ],
 )
 def test_a_target_is_taken_apart(router, line, path, name, message, query) -> None:
@@ -76,7 +75,7 @@ def test_a_target_is_taken_apart(router, line, path, name, message, query) -> No
     [
         (400, ["", "*", "lock/a", "xlock/a", "http://node1/lock/a", "node1:443"]),
         (404, ["/cache/a", "/cache/a/", "/cache//k", "/health/", "/openapixjson"]),
-        (405, ["/session", "/session/a?b=c"]),
+        (405, ["/session", "/session/a?b=c", "/queue/a/receive"]),
     ],
 )
 def test_a_target_without_a_route_is_refused(router, status, targets) -> None:

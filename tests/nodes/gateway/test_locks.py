@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from coterie.clients.core.core import CONTROL_PLUGINS, Call
-from coterie.clients.errors import CoterieError, SessionExpired, Timeout
+from coterie.clients.errors import CoterieError, Indeterminate, SessionExpired, Timeout
 from coterie.nodes.gateway import cluster as gateway
-from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
+from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction, LockState, LockStates
 from coterie.protocols.session.messages import OpenSession
 
 from support.client_harness import Cluster, CoreClient, FakeDriver
@@ -47,7 +48,7 @@ def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
         one, two = (request(BeginTransaction()).transaction for _ in range(2))
         request(Acquire("a", shared=True, owner=one))
         request(Acquire("b", owner=two))
-        acquisition = proxy.acquire(ALICE, "a", False, 0)
+        acquisition = proxy.acquire(ALICE, "a", False, 0, b"id")
         waiting = asyncio.create_task(acquisition.granted(60.0))
         await asyncio.sleep(0)
         request(Acquire("a", shared=True, owner=two))
@@ -85,7 +86,7 @@ def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
 
     request("session", OpenSession(1, 600_000_000, "web"))
     holder.acquire("a")
-    waiting = request("lock", Acquire("a", once=True))
+    waiting = request("lock", Acquire("a", once=True, request_id=b"id"))
     session, place = client.core.session, waiting.wait
     leader = cluster.leader
     cluster.elect(None)
@@ -122,7 +123,7 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
         await proxy.open_session(ALICE, 30.0, "web")
         transaction = await proxy.begin(ALICE)
         holder.acquire("a")
-        acquisition = proxy.acquire(ALICE, "a", False, transaction)
+        acquisition = proxy.acquire(ALICE, "a", False, transaction, b"id")
         client.lose = lambda endpoint, frame: True
         waiting = asyncio.create_task(acquisition.granted(1e-9))
         for _ in range(10):
@@ -149,7 +150,7 @@ def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyP
     async def run() -> int:
         await proxy.open_session(ALICE, 30.0, "web")
         client.lose = lambda endpoint, frame: True
-        waiting = asyncio.create_task(proxy.acquire(ALICE, "a", False, 0).granted(1e-9))
+        waiting = asyncio.create_task(proxy.acquire(ALICE, "a", False, 0, b"id").granted(1e-9))
         for _ in range(10):
             await asyncio.sleep(0)
         client.lose = lambda endpoint, frame: False
@@ -187,3 +188,31 @@ def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
     cluster.elect(leader)
     client.pass_time(3.0)
     assert cluster.locks() == {}
+
+
+@pytest.mark.parametrize(("version", "claims"), [(9, 1), (10, 2)])
+def test_requests_get_their_ids_only_once_the_cluster_knows_them(version: int, claims: int) -> None:
+    cluster = Cluster()
+    client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1", cluster_version=lambda: version)
+    proxy._driver = FakeDriver(client)
+
+    async def run() -> None:
+        await proxy.open_session(ALICE, 30.0, "web")
+        cluster.replica.moment.cluster_version = version
+        for request_id in (b"first", b"second"):
+            await proxy.acquire(ALICE, "a", True, 0, request_id).granted(60.0)
+
+    asyncio.run(run())
+    assert cluster.locks() == {"a": claims}
+
+
+@pytest.mark.parametrize(("shared", "attempts"), [(False, gateway.ATTEMPTS), (True, 1)])
+def test_only_an_exclusive_release_is_sent_again(shared: bool, attempts: int) -> None:
+    """A second release of a shared lock could end the hold of another request."""
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._request = AsyncMock(side_effect=Indeterminate("no response"))
+    proxy.lock = AsyncMock(return_value=LockStates((LockState("a", shared, 7, (), ()),)))
+    with pytest.raises(Indeterminate):
+        asyncio.run(proxy.release(ALICE, "a", 7))
+    assert proxy._request.await_count == attempts

@@ -46,6 +46,8 @@ FIRST, SECOND = 21, 22
 ALICE, BOB = 501, 502
 """Two clients that others act for."""
 
+ONCE = Acquire("a", once=True, request_id=b"id")
+
 
 class ProxyGroup(ControlGroup):
     """A control group with two gateways, and sessions of those they act for."""
@@ -207,18 +209,33 @@ def test_a_cancel_undoes_what_was_asked_for_another(group: ProxyGroup) -> None:
 # once
 
 
-def test_a_session_has_one_claim_per_lock(group: ProxyGroup) -> None:
+@pytest.mark.parametrize("request_id", [b"other", b""])
+def test_another_request_of_the_session_waits(group: ProxyGroup, request_id: bytes) -> None:
+    held = group.act(FIRST, ALICE, Acquire("a", once=True))
+    assert type(group.act(SECOND, ALICE, Acquire("a", once=True, request_id=request_id))) is Queued
+    assert group.act(FIRST, ALICE, Release("a", 0, held.token)) == Released()
+    assert holders(group, "a") == [group.owned[ALICE]]
+    assert code(group.act(FIRST, ALICE, Release("a", 0, held.token))) is Code.NOT_HELD
+
+
+def test_at_version_9_all_requests_of_a_session_are_repeats(group: ProxyGroup) -> None:
+    group.replica.moment.cluster_version = 9
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     assert group.act(SECOND, ALICE, Acquire("a", once=True)) == granted
+
+
+def test_a_request_and_its_repeat_have_one_claim(group: ProxyGroup) -> None:
+    granted = group.act(FIRST, ALICE, ONCE)
+    assert group.act(SECOND, ALICE, ONCE) == granted
     assert len(group.locks.index.holders["a"]) == 1 and not group.locks.index.waits
-    assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
+    assert isinstance(group.act(SECOND, BOB, ONCE), Queued)
 
 
 def test_a_wait_is_joined_and_reported_to_all_requesters(group: ProxyGroup) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
-    wait = group.act(FIRST, BOB, Acquire("a", once=True))
-    assert group.act(SECOND, BOB, Acquire("a", once=True)) == wait
-    refused = group.act(SECOND, BOB, Acquire("a", wait=False, once=True))
+    wait = group.act(FIRST, BOB, ONCE)
+    assert group.act(SECOND, BOB, ONCE) == wait
+    refused = group.act(SECOND, BOB, Acquire("a", wait=False, once=True, request_id=b"id"))
     assert code(refused) is Code.WOULD_BLOCK
     group.act(FIRST, ALICE, Release("a", held.grant))
     assert [client for client, _ in group.replica.take_notifications()] == [FIRST, SECOND]
@@ -228,8 +245,8 @@ def test_a_wait_is_joined_and_reported_to_all_requesters(group: ProxyGroup) -> N
 def test_a_wait_requested_only_by_a_dead_node_is_not_granted(group: ProxyGroup) -> None:
     """The caller asked again elsewhere, and was told that it was not had in time."""
     held = group.act(SECOND, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
-    group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
+    group.act(FIRST, BOB, ONCE)
+    group.act(SECOND, BOB, ONCE, sequence=80)
     group.act(SECOND, BOB, Cancel(80), sequence=81)
     behind = group.act(SECOND, ALICE, Acquire("a"))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
@@ -240,7 +257,7 @@ def test_a_wait_requested_only_by_a_dead_node_is_not_granted(group: ProxyGroup) 
 
 def test_a_group_gets_what_a_dead_node_requested_before_it(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, BOB, ONCE)
     carol = group.open(77)
     group.request(carol, AcquireAll(("a", "b")))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
@@ -251,7 +268,7 @@ def test_a_group_gets_what_a_dead_node_requested_before_it(group: ProxyGroup) ->
 def test_a_node_that_lost_its_session_no_longer_waits(group: ProxyGroup) -> None:
     """It had no time to say that its caller gave up."""
     held = group.act(SECOND, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, BOB, ONCE)
     group.gateways[FIRST] = group.open(FIRST, attempt=2)
     group.act(SECOND, ALICE, Release("a", held.grant))
     assert not holders(group, "a")
@@ -262,9 +279,9 @@ def test_a_wait_resumed_through_another_session_of_its_node_keeps_its_place(
 ) -> None:
     """What is taken back is the asking of the session that was lost."""
     held = group.act(SECOND, ALICE, Acquire("a"))
-    wait = group.act(FIRST, BOB, Acquire("a", once=True)).wait
+    wait = group.act(FIRST, BOB, ONCE).wait
     group.gateways[FIRST] = group.open(FIRST, attempt=2)
-    group.act(FIRST, BOB, Acquire("a", once=True), sequence=71)
+    group.act(FIRST, BOB, ONCE, sequence=71)
     group.act(FIRST, BOB, Withdraw(wait))
     group.act(SECOND, ALICE, Release("a", held.grant))
     assert holders(group, "a") == [group.owned[BOB]]
@@ -273,9 +290,9 @@ def test_a_wait_resumed_through_another_session_of_its_node_keeps_its_place(
 def test_a_cancel_also_withdraws_the_request_of_a_nodes_earlier_session(group: ProxyGroup) -> None:
     """It never heard of that asking, and so cannot withdraw it."""
     held = group.act(SECOND, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, BOB, ONCE)
     group.gateways[FIRST] = group.open(FIRST, attempt=2)
-    group.act(FIRST, BOB, Acquire("a", once=True), sequence=71)
+    group.act(FIRST, BOB, ONCE, sequence=71)
     group.act(FIRST, BOB, Cancel(71), sequence=72)
     group.act(SECOND, ALICE, Release("a", held.grant))
     assert not holders(group, "a")
@@ -283,9 +300,9 @@ def test_a_cancel_also_withdraws_the_request_of_a_nodes_earlier_session(group: P
 
 def test_giving_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, BOB, ONCE)
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
-    group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
+    group.act(SECOND, BOB, ONCE, sequence=80)
     group.act(SECOND, BOB, Cancel(80), sequence=81)
     group.act(SECOND, ALICE, Release("a", held.grant))
     assert not holders(group, "a")
@@ -294,8 +311,8 @@ def test_giving_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: ProxyG
 @pytest.mark.parametrize("granted", [True, False])
 def test_a_claim_ends_when_its_last_requester_cancels(group: ProxyGroup, granted: bool) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True), sequence=70)
-    group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
+    group.act(FIRST, BOB, ONCE, sequence=70)
+    group.act(SECOND, BOB, ONCE, sequence=80)
     if granted:
         group.act(FIRST, ALICE, Release("a", held.grant))
     index = group.locks.index.holders if granted else group.locks.index.waits
@@ -306,8 +323,8 @@ def test_a_claim_ends_when_its_last_requester_cancels(group: ProxyGroup, granted
 
 
 def test_giving_up_a_grant_leaves_it_to_the_others(group: ProxyGroup) -> None:
-    granted = group.act(FIRST, ALICE, Acquire("a", once=True))
-    group.act(SECOND, ALICE, Acquire("a", once=True))
+    granted = group.act(FIRST, ALICE, ONCE)
+    group.act(SECOND, ALICE, ONCE)
     assert group.act(SECOND, ALICE, Withdraw(granted.grant)) == Released()
     assert holders(group, "a") == [group.owned[ALICE]]
     assert group.act(FIRST, ALICE, Withdraw(granted.grant)) == Released()
@@ -315,44 +332,44 @@ def test_giving_up_a_grant_leaves_it_to_the_others(group: ProxyGroup) -> None:
 
 
 def test_it_is_released_by_name_and_token(group: ProxyGroup) -> None:
-    granted = group.act(FIRST, ALICE, Acquire("a", once=True))
-    group.act(SECOND, ALICE, Acquire("a", once=True))
+    granted = group.act(FIRST, ALICE, ONCE)
+    group.act(SECOND, ALICE, ONCE)
     assert code(group.act(SECOND, ALICE, Release("a", 0, granted.token + 1))) is Code.NOT_HELD
     assert code(group.act(SECOND, BOB, Release("a", 0, granted.token))) is Code.NOT_HELD
     assert group.act(SECOND, ALICE, Release("a", 0, granted.token)) == Released()
     assert code(group.act(SECOND, ALICE, Release("a", 0, granted.token))) is Code.NOT_HELD
-    again = group.act(FIRST, ALICE, Acquire("a", once=True))
+    again = group.act(FIRST, ALICE, ONCE)
     assert again.token > granted.token
 
 
 def test_a_wait_is_not_released_by_name(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a"))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, BOB, ONCE)
     assert code(group.act(FIRST, BOB, Release("a", 0))) is Code.NOT_HELD
     assert len(group.locks.index.waits["a"]) == 1
 
 
 def test_the_other_mode_is_refused(group: ProxyGroup) -> None:
-    group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
-    assert code(group.act(FIRST, ALICE, Acquire("a", once=True))) is Code.SETTINGS_DIFFER
+    group.act(FIRST, ALICE, Acquire("a", shared=True, once=True, request_id=b"id"))
+    assert code(group.act(FIRST, ALICE, ONCE)) is Code.SETTINGS_DIFFER
 
 
 def test_it_survives_a_snapshot(group: ProxyGroup) -> None:
-    group.act(FIRST, ALICE, Acquire("a", once=True))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(FIRST, ALICE, ONCE)
+    group.act(FIRST, BOB, ONCE)
     chunks = list(group.locks.snapshot())
     group.reset_locks()
     restore(group.locks, chunks)
     group.locks.check()
-    assert isinstance(group.act(SECOND, ALICE, Acquire("a", once=True)), Granted)
-    assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
+    assert isinstance(group.act(SECOND, ALICE, ONCE), Granted)
+    assert isinstance(group.act(SECOND, BOB, ONCE), Queued)
     group.act(SECOND, ALICE, EndSession(0), "session")
     assert holders(group, "a") == [group.owned[BOB]]
 
 
 def test_other_claims_of_the_session_are_independent(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True))
-    first = group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
+    first = group.act(FIRST, ALICE, Acquire("a", shared=True, once=True, request_id=b"id"))
     assert isinstance(first, Granted) and len(group.locks.index.holders["a"]) == 2
     group.act(FIRST, ALICE, Release("a", 0, first.token))
     assert len(group.locks.index.holders["a"]) == 1
@@ -456,18 +473,18 @@ def test_withdrawing_twice_leaves_nothing_behind(group: ProxyGroup) -> None:
     third = 23
     group.gateways[third] = group.open(third)
     group.act(FIRST, ALICE, Acquire("a"))
-    wait = group.act(FIRST, BOB, Acquire("a", once=True)).wait
+    wait = group.act(FIRST, BOB, ONCE).wait
     for gateway in (SECOND, third):
-        group.act(gateway, BOB, Acquire("a", once=True))
+        group.act(gateway, BOB, ONCE)
     for gateway in (FIRST, FIRST, SECOND, third):
         group.act(gateway, BOB, Withdraw(wait))
     assert not group.locks.index.waits and not group.locks.index.once
-    assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
+    assert isinstance(group.act(SECOND, BOB, ONCE), Queued)
 
 
 def test_a_wait_from_a_dead_node_blocks_no_reader(group: ProxyGroup) -> None:
-    group.act(SECOND, ALICE, Acquire("a", shared=True, once=True))
-    group.act(FIRST, BOB, Acquire("a", once=True))
+    group.act(SECOND, ALICE, Acquire("a", shared=True, once=True, request_id=b"id"))
+    group.act(FIRST, BOB, ONCE)
     carol = group.open(77)
     assert isinstance(group.request(carol, Acquire("a", shared=True)), Queued), "nobody barges"
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)

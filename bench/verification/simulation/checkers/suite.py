@@ -16,6 +16,7 @@ from .base import Checker
 from .cache import CacheChecker, NodeCacheChecker
 from .cache_keys import CacheKeysChecker
 from .counter import CounterChecker
+from .events import EventChecker
 from .locks import LockChecker
 from .queues import QueueChecker
 from .shadow import Committed
@@ -38,6 +39,7 @@ class Checkers:
         """The names of the `PATHS` that the run has reached."""
         self.strict = StrictChecker()
         self.locks = LockChecker()
+        self.events = EventChecker()
         self.counter = CounterChecker(nodes)
         self.partitions = {group: CounterChecker(nodes, group) for group in range(1, count + 1)}
         self.caches = {

@@ -17,7 +17,9 @@ from . import (
     cache_settings,
     counter,
     deletions,
+    events,
     idle_reader,
+    lock_requests,
     locks,
     memoize,
     queues,
@@ -40,6 +42,8 @@ WORKLOADS: tuple[Workload, ...] = (
     memoize.start,
     topics.start,
     deletions.start,
+    events.start,
+    lock_requests.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 

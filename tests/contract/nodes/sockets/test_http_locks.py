@@ -85,12 +85,43 @@ def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], n
     assert http_request(nodes[1], "PUT", f"/session/{left}").status == 404
 
 
-def test_acquire_is_idempotent(nodes: list[str], name: str) -> None:
+def take_with_key(url: str, name: str, key: str, **body: object) -> Reply:
+    return http_request(url, "POST", f"/lock/{name}", body, headers={"Idempotency-Key": key})
+
+
+def test_requests_of_one_session_exclude_each_other(
+    nodes: list[str], name: str, threads: ThreadPoolExecutor
+) -> None:
     session = open_session(nodes[0])
-    first = take(nodes[0], name, session=session).json
+    token = take_with_key(nodes[0], name, "first", session=session).json["token"]
+    assert take_with_key(nodes[1], name, "second", session=session, timeout=0).error == "Timeout"
+    waiting = []
+    for number in (1, 2):
+        waiting.append(threads.submit(take, nodes[0], name, session=session))
+        wait_for_waiters(nodes[0], name, number)
+    for future in waiting:
+        assert not future.done()
+        assert release(nodes[2], name, session, token).status == 200
+        assert future.result().json["token"] > token
+        token = future.result().json["token"]
+
+
+def test_each_shared_request_of_a_session_needs_its_release(nodes: list[str], name: str) -> None:
+    session = open_session(nodes[0])
+    tokens = [take(nodes[0], name, session=session, shared=True).json["token"] for _ in range(2)]
+    for token in tokens:
+        assert take(nodes[1], name, timeout=0).error == "Timeout"
+        assert release(nodes[2], name, session, token).status == 200
+    assert get_lock(nodes[2], name)["holders"] == []
+
+
+def test_a_repeat_gets_the_same_grant(nodes: list[str], name: str) -> None:
+    session = open_session(nodes[0])
+    first = take_with_key(nodes[0], name, "key", session=session).json
     for url in nodes:
-        assert take(url, name, session=session).json == first
-    assert take(nodes[1], name, session=session, shared=True).error == "SettingsDiffer"
+        assert take_with_key(url, name, "key", session=session, timeout=1).json == first
+    other_mode = take_with_key(nodes[1], name, "key", session=session, shared=True)
+    assert other_mode.error == "SettingsDiffer"
     assert len(get_lock(nodes[2], name)["holders"]) == 1
     release(nodes[1], name, session, first["token"])
     assert get_lock(nodes[2], name)["holders"] == []
@@ -101,7 +132,9 @@ def test_a_wait_is_joined_from_other_nodes(
 ) -> None:
     holder, session = open_session(nodes[0]), open_session(nodes[0])
     held = take(nodes[0], name, session=holder).json
-    requested = [threads.submit(take, url, name, session=session) for url in (*nodes, *nodes)]
+    requested = [
+        threads.submit(take_with_key, url, name, "key", session=session) for url in (*nodes, *nodes)
+    ]
     wait_for_waiters(nodes[0], name)
     release(nodes[2], name, holder, held["token"])
     replies = [future.result() for future in requested]
@@ -168,10 +201,11 @@ def held(url: str, prefix: str) -> list[str]:
     return [lock["name"] for lock in reply.json["locks"]]
 
 
-def test_a_disconnect_spares_a_concurrent_request(nodes: list[str], name: str) -> None:
+def test_a_disconnect_spares_a_concurrent_repeat(nodes: list[str], name: str) -> None:
     held, session = take(nodes[0], name).json, open_session(nodes[0])
     body = json.dumps({"session": session, "timeout": 60}).encode()
     head = f"POST /lock/{name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    head += "Idempotency-Key: key\r\n"
     request = f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
     def hung_up(connection: socket.socket, url: str) -> None:

@@ -68,6 +68,35 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
         assert client.queue("no").get(timeout=30).body == b"b"
 
 
+def test_a_token_for_metrics_reads_no_message_value_or_lock(cluster):
+    prometheus, narrow = User(cluster, "metrics:*:read"), User(cluster, "metrics:shop.*:read")
+
+    def metrics(user):
+        paths = ("/metrics", "/metrics?format=prometheus")
+        return b"".join(user.http("GET", p, node=n).body for p in paths for n in range(3))
+
+    with cluster.client() as admin, admin.lock("s3cret"), admin.topic("shop.news").subscribe():
+        admin.queue("measured").put(b"s3cret")
+        admin.cache("measured").set("k", b"s3cret")
+        shown = metrics(prometheus)
+        assert b'queue="measured"' in shown and b'topic="shop.news"' in shown
+        assert b"shop.news" in metrics(narrow) and b"measured" not in metrics(narrow)
+        for path in ("/lock", "/api/locks", "/api/waits", "/api/cluster", "/api/queues"):
+            shown += prometheus.http("GET", path).body
+        assert b"s3cret" not in shown
+        for path in (
+            "/api/queue/messages?name=measured",
+            "/api/queue/why?name=measured",
+            "/api/cache/line?name=measured&key=k&value=true",
+            "/cache/measured/k",
+            "/lock/s3cret",
+            "/topic/shop.news",
+        ):
+            assert prometheus.http("GET", path).status == 403, path
+    viewer = User(cluster, "queue:*:read")
+    assert b"s3cret" in viewer.http("GET", "/api/queue/messages?name=measured").body
+
+
 def test_topics_need_their_rules_and_end_with_their_user(cluster):
     user = User(cluster, "topic:news:read", "topic:chat:write")
     stream = Request(f"{cluster.http[0]}/topic/news", headers=user.headers)
