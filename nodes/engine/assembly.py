@@ -29,7 +29,6 @@ from ...protocols.plugin_hosting.node_plugins import NodePlugins
 from ...protocols.plugin_hosting.replica_plugins import ReplicaPlugins
 from ...protocols.plugin_hosting.resyncs import PluginState
 from ...protocols.raft.consensus.application import Application
-from ...protocols.raft.consensus.messages import SnapshotWanted, StoppedResponse
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
 from ...protocols.raft.hosting_port import RaftPort
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
@@ -61,9 +60,7 @@ _BuiltInHook: TypeAlias = Literal[
     "attach_body_files", "identify", "leadership_handover", "may_promote", "promotes_jointly"
 ]
 
-LOG_MESSAGES: tuple[type, ...] = (
-    *RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted, StoppedResponse, PluginState,
-)  # fmt: skip
+LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState)
 """The messages that travel under Raft's name."""
 
 
@@ -149,7 +146,7 @@ def assemble(
         application,
         connection_age_s,
     )
-    bodies = BodyService(store, raft.upgrades.supported_by)
+    bodies = BodyService(store)
     hosted: NodePlugins = NodePlugins(RaftPort(raft))
     engine: Engine = Engine(
         identity, plugins, raft, bodies, hosted, replicas, (Introduce, Introduced), seed

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ...protocols import features
+from ...protocols.migration import rules
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
@@ -133,9 +133,7 @@ def _choose_sources(survivors: Sequence[Survivor]) -> dict[GroupId, Source]:
 def _unrecorded_count(sources: Mapping[GroupId, Source], given: int | None) -> int:
     """With a wrong count, clients would look for queues and keys in the wrong partitions."""
     highest = max(sources)
-    any_count = (
-        cluster_version(sources[CONTROL].configuration.plugins) >= features.ANY_PARTITION_COUNT
-    )
+    any_count = cluster_version(sources[CONTROL].configuration.plugins) >= rules.ANY_PARTITION_COUNT
     if given is None and any_count and highest != CONTROL:
         raise CannotRecover(
             "no usable copy of group 0 records the number of partitions; give it as --partitions"

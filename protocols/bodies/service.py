@@ -11,7 +11,6 @@ from collections.abc import Callable
 from ..plugin import Message
 from ..records import GroupId, NodeId
 from ..replica.room import Room
-from ..versions import Versions
 from .disk_reports import DiskReports
 from .messages import BlocksFetched, DiskReport, FetchBlocks, FilesInUse
 from .repair import BodyRepair
@@ -19,12 +18,10 @@ from .store import Bodies
 
 
 class BodyService:
-    """`supported_by` gives the versions that a peer supports, as far as they are known."""
-
-    def __init__(self, store: Bodies, supported_by: Callable[[NodeId], Versions]) -> None:
+    def __init__(self, store: Bodies) -> None:
         self.store = store
         self.repair = BodyRepair(store)
-        self._reports = DiskReports(store, supported_by)
+        self._reports = DiskReports(store)
         self.owners: dict[str, Callable[[Room], None]] = {}
         """The plugins that use body files, and how each learns of the room for them."""
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from itertools import islice
 
-from .. import features
 from ..errors import Code
 from ..limits.names import limit_for_session
+from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId
 from .store import EVENT, SEMAPHORE, Key, Primitive, PrimitiveStore
 
@@ -43,7 +43,7 @@ class Names:
     def join(self, moment: Moment, key: Key, new: Primitive) -> Primitive | Failure:
         """Return the primitive, creating it from `new` if needed, and register the session."""
         session = moment.session
-        forgets = moment.supports(features.FORGOTTEN_PRIMITIVES)
+        forgets = moment.supports(rules.FORGOTTEN_PRIMITIVES)
         if session == 0:
             return _NO_SESSION
         primitive = self._store.primitives.get(key)
@@ -61,7 +61,7 @@ class Names:
         if primitive is None:
             if len(self._store.primitives) >= PRIMITIVES_MAX:
                 idle = self._idle_primitives() if forgets else []
-                has_reserve = moment.supports(features.RESERVES)
+                has_reserve = moment.supports(rules.RESERVES)
                 most = limit_for_session(len(uses) + 1, PRIMITIVES_MAX, has_reserve)
                 if not idle and len(self._store.primitives) >= most:
                     return PRIMITIVES_FULL

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from .. import features
 from ..errors import Code
+from ..migration import rules
 from ..plugin import Failure, Moment, Result
 from .messages import (
     AcquirePermit,
@@ -152,7 +152,7 @@ class Signals:
     def set_event(self, moment: Moment, operation: SetEvent) -> Result:
         name, durable = operation.name, self._store.durable_events
         if operation.durable and name not in durable:
-            prefixes, has_reserve = self._store.durable_prefixes, moment.supports(features.RESERVES)
+            prefixes, has_reserve = self._store.durable_prefixes, moment.supports(rules.RESERVES)
             if not prefixes.admits(name, len(durable), DURABLE_EVENTS_MAX, has_reserve):
                 return DURABLE_EVENTS_FULL
         result = self._flag_event(moment, name, flag=True)
@@ -169,7 +169,7 @@ class Signals:
     def clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
         result = self._flag_event(moment, operation.name, flag=False)
         is_at_limit = isinstance(result, Failure) and result.code is Code.NO_ROOM
-        if not (is_at_limit and moment.supports(features.RESERVES)):
+        if not (is_at_limit and moment.supports(rules.RESERVES)):
             return result
         # Clearing makes room, so it goes ahead without making the session a user.
         self._store.clear_event(operation.name)

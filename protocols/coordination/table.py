@@ -17,10 +17,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from .. import features
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
+from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica.replica import Replica
 from ..session.machine import SessionTable
@@ -233,7 +233,7 @@ class CoordinationTable:
 
     def _check_fence(self, moment: Moment, operation: CheckFence) -> Result:
         name, token = operation.name, operation.token
-        fences, has_reserve = self.store.fences, moment.supports(features.RESERVES)
+        fences, has_reserve = self.store.fences, moment.supports(rules.RESERVES)
         if token < (highest := fences.highest(name)):
             text = f"the fence {name!r} has seen token {highest}; {token} is of an earlier holder"
             return Failure(Code.STALE_TOKEN, text, (str(highest),))

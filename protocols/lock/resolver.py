@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from .. import features
 from ..errors import Code
+from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId
 from .claims import Claim, ClaimIndex, Edge, Transaction
 from .deadlock import Cycle, Search, blocks, owner_id, search_backwards, victim_of
@@ -124,7 +124,7 @@ class DeadlockResolver:
 
     def _keeps_locks(self, moment: Moment, victim: Claim) -> bool:
         is_transaction = owner_id(victim) in self._index.transactions.get(victim.session, ())
-        return not is_transaction and moment.supports(features.VICTIMS_KEEP_LOCKS)
+        return not is_transaction and moment.supports(rules.VICTIMS_KEEP_LOCKS)
 
     def _break(self, moment: Moment, cycle: Cycle, names: dict[str, None], request: int) -> Failure:
         """Fail the cycle's victim. Add the affected locks to `names`, for the caller to advance."""

@@ -29,6 +29,7 @@ from .. import features
 from ..errors import Code
 from ..limits.catalog import Largest
 from ..limits.names import limit_for_session
+from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica.replica import Replica
 from ..session.machine import SessionTable
@@ -642,7 +643,7 @@ class LockTable:
 
     def _has_room(self, moment: Moment, more: int) -> bool:
         held = len(self.index.claims.get(moment.session, ())) + more
-        most = limit_for_session(held, LOCKS_MAX, moment.supports(features.RESERVES))
+        most = limit_for_session(held, LOCKS_MAX, moment.supports(rules.RESERVES))
         return len(self.index.holders) + len(self.deferrals.until) + more <= most
 
     def largest_holder(self) -> Largest:

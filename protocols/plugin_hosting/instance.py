@@ -12,9 +12,9 @@ from inspect import isgeneratorfunction
 from itertools import chain, islice
 from typing import Any, TypeAlias
 
-from .. import features
 from ..errors import Code
 from ..hooks import MachineHooks, hook
+from ..migration import rules
 from ..plugin import CONTROL, Failure, GroupId, Moment, Plugin, Result
 from ..replica.idempotency import KeyedResults
 from ..replica.migrations import machines_of, migrate
@@ -156,7 +156,7 @@ class Instance:
             return Failure(Code.UNKNOWN_PLUGIN, f"{name!r} has no state in this group")
         time_us = moment.time_us
         if key is not None:
-            if moment.supports(features.PLUGIN_JOURNALS):
+            if moment.supports(rules.PLUGIN_JOURNALS):
                 self.keys.expire_all(name, time_us)
             recorded = self.keys.find(name, key)
             if recorded is not None:
@@ -188,7 +188,7 @@ class Instance:
         self.where = "end_session"
         if self.machine is None:
             return 0
-        if not moment.supports(features.REMOVABLE_PLUGINS):
+        if not moment.supports(rules.REMOVABLE_PLUGINS):
             return int(self.machine.end_session(moment, one.session, one.limit))
         for _ in range(RELEASE_STEPS_MAX):
             if (self.machine.end_session(moment, one.session, RELEASE_STEP) or 0) < RELEASE_STEP:
@@ -197,7 +197,7 @@ class Instance:
         raise OverflowError(f"it has released {released:,} items, and reports more")
 
     def _counted(self, result: Any) -> Any:
-        if self.moment.supports(features.CHECKSUMS):
+        if self.moment.supports(rules.CHECKSUMS):
             self.history.add_result(result)
         return result
 

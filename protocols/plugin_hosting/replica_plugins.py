@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from .. import features
+from ..migration import rules
 from ..plugin import Command, Internal, Result
 from ..records import CONFIGURATION, Entry
 from ..replica.hosting import Hosting
@@ -90,7 +90,7 @@ class ReplicaPlugins(Hosting):
         replica = self._replica
         old = dict(replica.versions)
         new = dict(versions)
-        if old and cluster_version(replica.versions) < features.REMOVABLE_PLUGINS:
+        if old and cluster_version(replica.versions) < rules.REMOVABLE_PLUGINS:
             replica.needs_snapshot |= self.has_unskippable_past()
         before = removals(replica.versions)
         removed = removals(versions)
@@ -106,7 +106,7 @@ class ReplicaPlugins(Hosting):
             if name in new:
                 guests[name] = self._at_version(name, guest, versions)
             # Before version 8, a command in a group without the plugin's state took no number.
-            is_counted = replica.moment.supports(features.PLUGIN_JOURNALS)
+            is_counted = replica.moment.supports(rules.PLUGIN_JOURNALS)
             if name in guests and (is_counted or not guests[name].is_stateless()):
                 replica.machines[name] = guests[name]
         self.guests = guests
@@ -169,7 +169,7 @@ class ReplicaPlugins(Hosting):
 
     def end_entry(self, entry: Entry, is_own: bool) -> None:
         self.set_commands(())
-        if self._replica.moment.supports(features.CHECKSUMS):
+        if self._replica.moment.supports(rules.CHECKSUMS):
             # A new leader may have other code, and a configuration may have converted the state.
             is_boundary = entry.term != self._replica.term or entry.kind == CONFIGURATION
             for guest in self.guests.values():
@@ -178,7 +178,7 @@ class ReplicaPlugins(Hosting):
     def require_guests(self) -> None:
         replica = self._replica
         needed = [name for name, one in self.guests.items() if not one.code and one.has_skipped]
-        if needed and not replica.moment.supports(features.REMOVABLE_PLUGINS):
+        if needed and not replica.moment.supports(rules.REMOVABLE_PLUGINS):
             raise UnsupportedVersion(
                 f"entry {replica.applied} of group {replica.group} was written before cluster"
                 f" version 6, and needs {', '.join(needed)}: install that plugin for now"
@@ -189,7 +189,7 @@ class ReplicaPlugins(Hosting):
         initial = self._migrations.initial
         now = self._replica.moment.cluster_version
         had_plugins = any(is_removable(name) for name, _ in initial)
-        return had_plugins and cluster_version(initial) < features.REMOVABLE_PLUGINS <= now
+        return had_plugins and cluster_version(initial) < rules.REMOVABLE_PLUGINS <= now
 
     def can_snapshot(self) -> bool:
         return all(guest.can_snapshot() for guest in self.guests.values())
@@ -212,7 +212,7 @@ class ReplicaPlugins(Hosting):
         self.logged_code = dict(header.fingerprints)
         for guest in self.guests.values():
             guest.restore_position(header)
-        if not self._replica.moment.supports(features.REMOVABLE_PLUGINS):
+        if not self._replica.moment.supports(rules.REMOVABLE_PLUGINS):
             self.load()  # The next entry may depend on it.
 
     def load(self) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from itertools import chain
 
-from .. import features
+from ..migration import rules
 from ..replica.commands import EncodedResult, Window
 from ..replica.idempotency import KeyedResults
 from ..replica.replica import Replica
@@ -113,7 +113,7 @@ class Saver:
         history = instance.history
         results = history.results
         history.results = 0
-        if not replica.moment.supports(features.PLUGIN_JOURNALS):
+        if not replica.moment.supports(rules.PLUGIN_JOURNALS):
             return ()
         # A large state is hashed once in about as many operations as it has rows.
         interval = 1 << instance.size().bit_length()

@@ -127,7 +127,7 @@ class CommandCodec:
                     try:
                         owner = owners[type(response)]
                         encoded = encode(trim(response) if trim else response)
-                    except Exception:  # stored before `features.CHECKED_RESULTS`
+                    except Exception:  # stored before `rules.CHECKED_RESULTS`
                         owner, encoded = "", encode(_UNENCODABLE)
                 row.responses.append((sequence, owner, msgspec.Raw(encoded)))
                 count += 1
@@ -159,7 +159,7 @@ class CommandCodec:
             return self._results[owner].decode(data)
         with suppress(msgspec.ValidationError):
             return self._results[owner].decode(data)
-        # Before `features.CHECKED_RESULTS`, a plugin could store None or a mistyped failure.
+        # Before `rules.CHECKED_RESULTS`, a plugin could store None or a mistyped failure.
         fields = msgspec.msgpack.decode(data)
         return fields and Failure(*fields[1:])
 

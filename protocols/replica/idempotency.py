@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from .. import features
+from ..migration import rules
 from ..plugin import Failure, IdempotencyKey, Moment, Result
 from .snapshot import CHUNK_BYTES
 
@@ -172,9 +172,9 @@ class KeyedResults:
         """Where the record of one of our operations is, or will be.
 
         An operation whose digest omits a part of its request defines `variant`. A record from
-        before `features.PUT_VARIANTS` stands for all variants.
+        before `rules.PUT_VARIANTS` stands for all variants.
         """
-        if not hasattr(operation, "variant") or not moment.supports(features.PUT_VARIANTS):
+        if not hasattr(operation, "variant") or not moment.supports(rules.PUT_VARIANTS):
             return key
         if self.find(plugin, key) is not None:
             return key

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from .. import features
+from ..migration import rules
 from ..plugin import CONTROL, GroupId, Migration, Plugin, StateMachine
 from ..records import Configuration
 from ..versions import Versions, check_support, cluster_version, removals, stage_of
@@ -70,7 +70,7 @@ class Migrations:
     def will_remove(self, plugin: str, versions: Versions) -> bool:
         """Whether a replica at these versions may skip a plugin, because its removal lies ahead."""
         is_removed = self._removals.get(plugin, 0) > stage_of(versions, plugin).removals
-        return is_removed and cluster_version(versions) >= features.REMOVABLE_PLUGINS
+        return is_removed and cluster_version(versions) >= rules.REMOVABLE_PLUGINS
 
     def require(self, versions: Versions) -> None:
         """Raises `UnsupportedVersion`."""

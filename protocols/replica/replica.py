@@ -15,9 +15,9 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from functools import partial
 from typing import Any, TypeAlias
 
-from .. import features
 from ..errors import Code
 from ..hooks import MachineHooks, has_hook, hook
+from ..migration import rules
 from ..plugin import (
     CONTROL,
     Cancel,
@@ -200,7 +200,7 @@ class Replica:
             return
         migrations.require(tuple(pair for pair in versions if not is_removable(pair[0])))
         if self.versions and (
-            cluster_version(self.versions) < features.PLUGIN_JOURNALS <= self.moment.cluster_version
+            cluster_version(self.versions) < rules.PLUGIN_JOURNALS <= self.moment.cluster_version
         ):
             self._compare_anew()
         old, new, before = dict(self.versions), dict(versions), dict(self.machines)
@@ -273,10 +273,10 @@ class Replica:
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
             for key, w in self.windows.items()
         ]
-        if to_compare and moment.supports(features.REMOVABLE_PLUGINS):
+        if to_compare and moment.supports(rules.REMOVABLE_PLUGINS):
             # A stored failure names no plugin. A replica that skipped the operation, or runs other
             # code, has stored another one.
-            all_failures = moment.supports(features.PLUGIN_JOURNALS) or removals(self.versions)
+            all_failures = moment.supports(rules.PLUGIN_JOURNALS) or removals(self.versions)
 
             def is_ignored(response: Result) -> bool:
                 if type(response) is EncodedResult:
@@ -346,7 +346,7 @@ class Replica:
 
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""
-        if self.moment.supports(features.PLUGIN_JOURNALS):
+        if self.moment.supports(rules.PLUGIN_JOURNALS):
             size = self.size(without=self.hosting.guests)
         else:
             self.hosting.load()
@@ -504,7 +504,7 @@ class Replica:
         if result is None and len(window.responses) >= WINDOW_MAX:
             return Failure(Code.BUSY, "too many unfinished operations; wait for some")
         failure = result if isinstance(result, Failure) else None
-        counts_failures = self.moment.supports(features.REMOVABLE_PLUGINS)
+        counts_failures = self.moment.supports(rules.REMOVABLE_PLUGINS)
         self.moment.number += result is not None and (counts_failures or failure is None)
         guest: Guest | None = self.hosting.guests.get(command.plugin)
         if result is not None and (guest is not None or failure is None):

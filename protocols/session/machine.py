@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from .. import features
 from ..common.scopes import user_of
 from ..errors import Code
 from ..limits.catalog import Largest
 from ..limits.names import Prefixes
+from ..migration import rules
 from ..plugin import ClientId, Failure, Moment, Result, SessionId, StateMachine
 from ..replica.commands import Window
 from ..replica.replica import NO_PRINCIPAL, Replica
@@ -220,7 +220,7 @@ class SessionTable(StateMachine):
             if operation.attempt < session.attempt:
                 return Failure(Code.STALE_REQUEST, "this client has opened a newer session since")
             self._end(moment, older, expired=True, limit=STEP)  # its client has lost it
-        has_reserve = moment.supports(features.RESERVES)
+        has_reserve = moment.supports(rules.RESERVES)
         if not self._prefixes.admits(operation.name, self.size(), SESSIONS_MAX, has_reserve):
             return TABLE_FULL
         self._prefixes.add(operation.name)
@@ -326,5 +326,5 @@ def _chunks(sessions: list[Session], ending: list[tuple[SessionId, bool]]) -> It
 
 
 def _opened(moment: Moment, session: SessionId, ttl_us: int) -> SessionOpened:
-    version = moment.cluster_version if moment.supports(features.REPORTED_VERSION) else 0
+    version = moment.cluster_version if moment.supports(rules.REPORTED_VERSION) else 0
     return SessionOpened(session, ttl_us, version)

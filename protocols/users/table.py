@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from .. import features
 from ..common.scopes import FIRST_USER, LAST_USER
 from ..coordination.table import CoordinationTable
 from ..errors import Code
 from ..limits.catalog import USERS, Use
 from ..limits.names import Prefixes
 from ..lock.table import LockTable
+from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId, StateMachine
 from ..replica.replica import SESSIONS, Replica
 from ..session.machine import SessionTable
@@ -80,7 +80,7 @@ class UserTable(StateMachine):
         if user.key in self.by_key or user.token_hash in self.by_token:
             return _TAKEN
         if len(self._users) >= USERS_MAX:
-            prefixes, has_reserve = Prefixes(self._users), moment.supports(features.RESERVES)
+            prefixes, has_reserve = Prefixes(self._users), moment.supports(rules.RESERVES)
             if not prefixes.admits(user.name, len(self._users), USERS_MAX, has_reserve):
                 return TABLE_FULL
         return self._change(replace(user, id=0))

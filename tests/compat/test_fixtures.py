@@ -17,7 +17,6 @@ from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
-from coterie.protocols.features import BACKUP_REPORTS, REMOVABLE_PLUGINS, ZONES
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import label_of
@@ -191,7 +190,7 @@ def assert_replaced_credentials_are_refused(cluster, files):
 
 
 @pytest.mark.slow
-@releases_since(BACKUP_REPORTS)
+@releases_since(5)
 def test_scheduled_backups_go_on_in_a_released_directory(release, tmp_path):
     data = extract(release, "users", tmp_path / "old")
     (released,) = data.glob("scheduled/*.backup")
@@ -228,7 +227,7 @@ def test_members_keep_their_keys_and_a_removed_one_stays_revoked(today, release,
 
 
 @pytest.mark.slow
-@releases_since(ZONES)
+@releases_since(7)
 def test_zones_and_idempotency_keys_stay_in_force(today, release, tmp_path):
     subprocess.run(["tar", "-xmf", FIXTURES / release / "zones.tar.xz", "-C", tmp_path], check=True)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
@@ -254,7 +253,7 @@ with coterie.Client(sys.argv[1], timeout=30) as c:
 
 
 @pytest.mark.slow
-@releases_since(REMOVABLE_PLUGINS)
+@releases_since(6)
 @pytest.mark.parametrize("source", ["directory", "backup"])
 def test_a_plugins_removal_stays_in_force(today, release, source, tmp_path):
     old = data = extract(release, "plugins", tmp_path / "old")

@@ -19,7 +19,6 @@ import msgspec
 import coterie
 from coterie.nodes.admin.probe import NodeProbe
 from coterie.nodes.admin.status import collect
-from coterie.protocols import features
 from coterie.protocols.session.messages import Describe, Locate
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -81,12 +80,12 @@ def record(release: str, directory: Path, stack: contextlib.ExitStack) -> dict:
     nodes = stack.enter_context(contextlib.closing(Nodes(directory, len(ZONES))))
     if version >= NODE_KEYS_SINCE:
         nodes.create_keys(installation)
-    if version >= features.DEAD_MEMBERS:
+    if version >= 8:
         installation.env["COTERIE_REPAIR_AFTER"] = "8"
     scenes = {}
 
     def start(n, installation):
-        if version >= features.ZONES:
+        if version >= 7:
             installation.env["COTERIE_ZONE"] = ZONES[n]
         nodes.start(n, installation)
 
@@ -119,7 +118,7 @@ def record(release: str, directory: Path, stack: contextlib.ExitStack) -> dict:
         scenes["read by a user"] = take_scene(nodes.endpoints, key)
     nodes.kill(3)
     take("a node is down", lambda status: status.ok)
-    if version >= features.DEAD_MEMBERS:
+    if version >= 8:
         take("a member is dead", lambda status: status.dead and is_whole(status))
     start(3, today)
     take("mixed releases", lambda status: status.responding == 4 and is_whole(status))

@@ -18,7 +18,7 @@ class Cluster(RaftCluster):
     """n1 leads. Each note "user" is a change to the users."""
 
     def __init__(self, watched="n2"):
-        super().__init__(3, cluster_version=4)
+        super().__init__(3, versioned=True)
         self.set_deadline("n1", self.time, 0)
         self.advance(0.01)
         assert self.leaders() == ["n1"]

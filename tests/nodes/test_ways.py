@@ -1,7 +1,6 @@
 """Which addresses an operator's command may dial."""
 
 from coterie.nodes.admin.ways import Ways
-from coterie.protocols import features
 from coterie.protocols.records import Member
 from coterie.protocols.session.messages import Located
 from coterie.protocols.versions import CLUSTER
@@ -9,7 +8,7 @@ from coterie.protocols.versions import CLUSTER
 
 def located(cluster):
     members = (Member("a", 1, True, "tcp://A"), Member("b", 1, True, "tcp://B"))
-    return Located(cluster, "a", "a", 1, 0, members, supported=((CLUSTER, features.RELAYS),))
+    return Located(cluster, "a", "a", 1, 0, members, supported=((CLUSTER, 9),))
 
 
 def test_an_address_of_another_cluster_is_dialled_again_once_that_is_the_given_one():

@@ -7,7 +7,6 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation, simulate
 from coterie.nodes.engine.engine import Engine
 from coterie.nodes.storage.maintenance import DiskMaintenance
-from coterie.protocols import features
 from coterie.protocols.raft.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -46,16 +45,3 @@ def test_a_node_without_peers_must_listen_before_it_creates_a_cluster(monkeypatc
     monkeypatch.setattr(Settings, "listen_s", 0.0)
     with pytest.raises(Failed):
         simulate(seed, options)
-
-
-def test_a_restarted_node_with_keys_sends_only_what_older_nodes_decode(monkeypatch):
-    options = Options(5.0, users=True, faults="crash")
-    seeds = (
-        n for n in range(1, 700) if Simulation(n, options).scenario.deployment.first_version < 3
-    )
-    # Not in every run does a node restart before the upgrade.
-    with monkeypatch.context() as patch, pytest.raises(Failed, match="too old to decode"):
-        patch.setattr(features, "INCOMPLETE_REPLICAS", 1)
-        for seed in seeds:
-            simulate(seed, options)
-    simulate(seed, options)

@@ -10,7 +10,6 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
-from coterie.protocols import features
 from coterie.protocols.bodies.disk_reports import DiskReports
 from coterie.protocols.bodies.repair import BodyRepair
 from coterie.protocols.bodies.store import Bodies
@@ -117,31 +116,6 @@ def test_a_small_disk_is_not_filled_by_the_backlog_that_its_node_missed(tail_byt
     sim.scheduler.at(1.5, sim.nodes["node3"].crash)
     sim.scheduler.at(9.0, sim.nodes["node3"].start)
     assert "copy_waited_for_room" in sim.run().paths
-
-
-def with_an_old_node():
-    """node1 supports only version 3 until the purge."""
-    sim = scripted("all")
-    node = sim.nodes["node1"]
-
-    def start_old():
-        del node.start
-        newest = sim.cluster.installed_version
-        sim.cluster.installed_version = 3
-        node.start()
-        sim.cluster.installed_version = newest
-
-    node.start = start_old
-    sim.scheduler.at(12.0, node.leave)
-    sim.scheduler.at(12.0, sim.upgrade.finish)
-    return sim
-
-
-def test_an_old_node_gets_no_disk_reports(monkeypatch):
-    assert "disk_full" in with_an_old_node().run().paths
-    monkeypatch.setattr(features, "DISK_REPORTS", 3)
-    with pytest.raises(Failed, match="node1 is too old"):
-        with_an_old_node().run()
 
 
 def test_a_leader_without_its_bodies_leads_again_only_when_it_has_them(monkeypatch):

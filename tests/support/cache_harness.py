@@ -16,7 +16,6 @@ import msgspec
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.common.term_stamp import stamped
 from coterie.protocols.errors import Code
-from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.handover import HandoverManager
 from coterie.protocols.mesi.home.directory import GRACE_S
@@ -210,7 +209,6 @@ class CacheHarness:
     ) -> None:
         """Without `by_node`, readers renew their leases as those of older releases do.
         `version` is the cluster's. The reader `OWN` is on the first home's node."""
-        self.listing = version >= LISTED_HOLDERS
         self.by_node, self.handovers = by_node, handovers
         self.idle = idle
         """Only real hits count as use. Otherwise readers renew whenever their timers run."""
@@ -305,8 +303,7 @@ class CacheHarness:
         if node is not None:
             node.homes[GROUP] = home
             node.manager.on_opened(home)
-        if self.listing:
-            home.flush()
+        home.flush()
 
     def limit_own(self, group: int, term: int, until: float) -> None:
         if OWN in self.readers:
@@ -453,8 +450,7 @@ class CacheHarness:
         reads, port.reads = port.reads, []
         for read in reads:
             home.confirmed(read)
-        if self.store is not None or self.listing:
-            home.flush()  # it may be ready to serve now
+        home.flush()  # it may be ready to serve now
         self.settle(home)
 
     def commit(self) -> None:
@@ -689,14 +685,14 @@ class CacheHarness:
                     late = min(holder.until for holder in owing)
                     if self.now < late:
                         raise Stale("a write waits for a lease that was renewed meanwhile")
-        if (self.handovers or self.listing) and self.peek_home(self.term).serving:
+        if self.peek_home(self.term).serving:
             for one in self.readers.values():
                 if any(
                     line.lease.term < self.term and self.now < line.lease.until
                     for line in one.lru.lines.values()
                 ):
                     raise Stale(f"the new home serves while {one.name} may read an earlier line")
-            for term in self.homes if self.listing else ():
+            for term in self.homes:
                 if term < self.term and self.now < self.peek_home(term).until:
                     raise Stale(f"the new home serves while that of term {term} may")
         for one in thawed(self.readers):

@@ -25,7 +25,6 @@ import msgspec
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import OwnedLine
 from coterie.protocols.mesi.cacher.eviction import Line
@@ -63,9 +62,7 @@ class Scenario(NamedTuple):
     - `by_node`: readers renew with `RenewLeases`, and not as older releases do.
     - `handovers`: planned transfers. The first has begun at the start; all but the last may fail.
     - `keys`: those that are read. Only "k" is written.
-    - `version`: the cluster's. From `LISTED_HOLDERS` on, a new home asks the holders to renounce
-      their leases. One that is paused, cut off or of an older release is one whose messages are
-      not delivered.
+    - `version`: the cluster's.
     - `owned`: without it, the first of the `modifies` has yet to be sent.
     - `closing`: the list is open at the start, and the entry that closes it is in flight.
     - `asked_twice`: the second home has granted a lease, and a copy of its request to renounce
@@ -107,7 +104,6 @@ class Scenario(NamedTuple):
 A, AB = ("a",), ("a", "b")
 ONE, TWO = ("1",), ("1", "2")
 
-UNLISTED = LISTED_HOLDERS - 1
 """A cluster that has not finished its upgrade has no list of holders."""
 
 STORES = Scenario(
@@ -180,10 +176,6 @@ SMALL = (
     FAILOVER("own cachers", reads=1, ticks=2, readers=(OWN,), warm=(OWN,), lingering=True),
     FAILOVER("dirty failovers", modifies=1, reads=1, readers=TWO, warm=(), replaced=True),
     FAILOVER("new owners", modifies=1, readers=ONE, warm=(), owned=False, refusals=1, direct=True),
-    Scenario("old homes", reads=1, elections=1, ticks=2, readers=A, warm=A, version=UNLISTED),
-    DIRTY("old dirty homes", elections=1, replaced=True, ticks=1, tick_s=1.2, version=UNLISTED),
-    MOVE("old moves", direct=True, version=UNLISTED),
-    MOVE("old failed moves", reads=1, writes=0, handovers=2, version=UNLISTED),
 )
 LARGE = (
     IDLE("idle", reads=3, writes=2, copies=1, ticks=2, wakes=1),
@@ -326,7 +318,7 @@ def events(harness: Any) -> Iterator[Event]:
     if harness.volatile and harness.peek_home(harness.term).backend.volatile.machine.tables:
         yield ("evict",)
     if harness.direct:
-        for term in harness.homes if harness.listing else [harness.term]:
+        for term in harness.homes:
             yield ("get", term)
     if left[WRITES]:
         for writer in harness.readers if harness.near else ("",):

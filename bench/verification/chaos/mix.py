@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from ....protocols.features import BODY_FILES
 from ....protocols.raft.settings import PEER_GRACE_S
 from ....protocols.versions import CLUSTER_VERSION
 
@@ -21,7 +20,6 @@ USERS_SINCE = 2
 SPILL_MEMORY_BYTES = 1 << 20
 """The least that a node accepts. A partition then keeps about 20 KiB of bodies in memory."""
 
-BACKLOG_BYTES = 4 << 20
 """Room for all workloads' backlogs, which a cluster without body files must keep in memory."""
 
 
@@ -74,8 +72,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
         }
 
     def node_limits(self) -> dict[str, str]:
-        limit = SPILL_MEMORY_BYTES if self.first_version >= BODY_FILES else BACKLOG_BYTES
-        return {"COTERIE_QUEUE_MEMORY_BYTES": str(limit)} if self.spill else {}
+        return {"COTERIE_QUEUE_MEMORY_BYTES": str(SPILL_MEMORY_BYTES)} if self.spill else {}
 
     def __str__(self) -> str:
         upgrade = f"upgrade from {self.release or f'cluster version {self.first_version}'}"

@@ -77,10 +77,10 @@ class Operator(RawClient):
         self.request("placement", group, TransferLeadership(node), lambda result: None)
 
     def report_backup(self) -> None:
-        """As a scheduled backup does. Earlier cluster versions refuse it."""
+        """As a scheduled backup does."""
 
         def done(result: Result) -> None:
-            if isinstance(result, Failure) and result.code is not Code.UNSUPPORTED:
+            if isinstance(result, Failure):
                 raise Violation(f"a backup cannot be reported: {result.text}")
 
         self.request("placement", CONTROL, ReportBackup(int(self.scheduler.now) + 1), done)

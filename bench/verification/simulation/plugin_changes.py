@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, TypeAlias
 
-from ....protocols import features
 from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
 from ....protocols.plugin_hosting.faults import Diverged
 from ....protocols.plugin_hosting.replica_plugins import plugins_of
-from ....protocols.versions import CLUSTER, Stage, stage_of
+from ....protocols.versions import CLUSTER, OLDEST, Stage, stage_of
 from .cluster import Cluster
 from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits, unruly_visitor
 from .node import engines_of
@@ -59,10 +58,10 @@ class PluginChanges:
             scheduler.at(after_s + self._random.uniform(0.05, 0.5), self._next)
 
     def _run(self) -> Steps:
-        yield from self._await(CLUSTER, Stage(0, features.REMOVABLE_PLUGINS))
+        yield from self._await(CLUSTER, Stage(0, OLDEST))
         removals = 0
         while self._has_time():
-            is_unruly = self._has_journals() and self._edits.random() < 0.5
+            is_unruly = self._edits.random() < 0.5
             yield from self._unruly_cycle(removals) if is_unruly else self._cycle(removals)
             removals += 1
         self._is_running = False
@@ -70,9 +69,6 @@ class PluginChanges:
 
     def _has_time(self) -> bool:
         return self._scheduler.now < self._cluster.scenario.options.seconds
-
-    def _has_journals(self) -> bool:
-        return self._has_reached(CLUSTER, Stage(0, features.PLUGIN_JOURNALS))
 
     def _enable(self, visitor: type[Visitor], removals: int) -> Steps:
         self._group = CONTROL if visitor.placement == "control" else GROUP
@@ -134,13 +130,12 @@ class PluginChanges:
     def _cycle(self, removals: int) -> Steps:
         yield from self._enable(Visitor, removals)
         self._total = 0
-        has_checksums = self._has_reached(CLUSTER, Stage(0, features.CHECKSUMS))
         yield from self._count()
-        if self._has_time() and has_checksums and self._edits.random() < 0.6:
+        if self._has_time() and self._edits.random() < 0.6:
             yield from self._edit()
-        if self._has_time() and self._has_journals() and self._edits.random() < 0.6:
+        if self._has_time() and self._edits.random() < 0.6:
             yield from self._heal(Diverged(), "plugin_resync")
-        if self._has_time() and self._has_journals() and self._edits.random() < 0.6:
+        if self._has_time() and self._edits.random() < 0.6:
             yield from self._heal(MemoryError(), "plugin_second_try")
         if self._has_time() and self._random.random() < 0.6:
             self._reached.add("plugin_absent")

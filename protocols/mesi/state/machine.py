@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from ... import features
 from ...common.sorted_keys import SortedKeys
 from ...errors import Code
 from ...limits.catalog import allowance_of, reserve_of
+from ...migration import rules
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.idempotency import KeyedResults
 from ...replica.replica import Replica
@@ -111,7 +111,7 @@ def head_in(value: bytes) -> bytes:
 
 
 def _head_of(row: Row, moment: Moment) -> bytes | None:
-    return head_in(row.value) if moment.supports(features.REPORTED_HEADS) else None
+    return head_in(row.value) if moment.supports(rules.REPORTED_HEADS) else None
 
 
 class CacheMachine(StateMachine):
@@ -431,11 +431,11 @@ class CacheMachine(StateMachine):
         return Processed(count)
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
-        has_reserve = moment.supports(features.RESERVES)
+        has_reserve = moment.supports(rules.RESERVES)
         return self.declarations.configure(operation, operation.cache in self.tables, has_reserve)
 
     def _prepare(self, moment: Moment, operation: PrepareSettings) -> Result:
-        has_reserve = moment.supports(features.RESERVES)
+        has_reserve = moment.supports(rules.RESERVES)
         return self.declarations.prepare(operation, operation.cache in self.tables, has_reserve)
 
     def _decide(self, moment: Moment, operation: DecideSettings) -> Result:
@@ -539,7 +539,7 @@ class CacheMachine(StateMachine):
         more = len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
         most, size = BYTES_MAX, self.size_of(name[0])
         is_small = size.bytes + ROW_BYTES * size.count + more <= allowance_of(BYTES_MAX)
-        if is_small and self._moment.supports(features.RESERVES):
+        if is_small and self._moment.supports(rules.RESERVES):
             most += reserve_of(BYTES_MAX)
         return FULL if more > 0 and self.bytes + more > most else None
 
@@ -547,7 +547,7 @@ class CacheMachine(StateMachine):
         """Store a row, evict others if necessary, and return the row that it replaces."""
         before = self._store(name, row)
         if share := self.share_of(name[0]):
-            is_exact = self._volatile or self._moment.supports(features.SMALL_DEADLINES)
+            is_exact = self._volatile or self._moment.supports(rules.SMALL_DEADLINES)
             self.shrink(name[0], share, 0 if is_exact else OLD_DEADLINE_BYTES - DEADLINE_BYTES)
         return before
 

@@ -14,7 +14,7 @@ ROW_BYTES, QUEUE_BYTES, DEADLINE_BYTES = 200, 100, 20
 what replicas refuse and evict, so a change needs a new cluster version."""
 
 OLD_DEADLINE_BYTES = 350
-"""What replicas charge for a deadline when they evict, before `features.SMALL_DEADLINES`."""
+"""What replicas charge for a deadline when they evict, before `rules.SMALL_DEADLINES`."""
 
 STEP = 1_000
 

@@ -11,7 +11,7 @@ import math
 import msgspec
 from msgspec.structs import replace
 
-from ... import features
+from ...migration import rules
 from ...plugin import Moment
 from ..messages import OUTCOME_UNKNOWN, Row
 from .records import SealedRow
@@ -119,9 +119,9 @@ class Outcomes:
         return count if count or time_us >= self._knows_losses_at_us else None
 
     def on_failure(self, moment: Moment, message: int, acked: int) -> None:
-        if moment.supports(features.QUEUE_ACTIVITY):
+        if moment.supports(rules.QUEUE_ACTIVITY):
             self.failures.add(moment.real_time_us, message, acked)
-            self._replicates_only_count = moment.supports(features.ONLY_FAILURE_COUNTS)
+            self._replicates_only_count = moment.supports(rules.ONLY_FAILURE_COUNTS)
 
     def for_snapshot(self) -> Failures:
         if self._replicates_only_count:

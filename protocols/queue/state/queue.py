@@ -33,9 +33,9 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from ... import features
 from ...common.scopes import user_of
 from ...errors import Code
+from ...migration import rules
 from ...plugin import Failure, Moment, Result
 from ..messages import (
     ACK,
@@ -216,7 +216,7 @@ class Queue:
             if self.settings.on_full != DROP_OLDEST:
                 self.refused = (moment.real_time_us, count, total)
                 return refused
-            if moment.supports(features.CHECKED_DROP_OLDEST) and not self._fits_after_dropping(
+            if moment.supports(rules.CHECKED_DROP_OLDEST) and not self._fits_after_dropping(
                 count, total
             ):
                 return refused
@@ -404,7 +404,7 @@ class Queue:
         return given
 
     def _is_mass_expiry(self, moment: Moment) -> bool:
-        is_supported = moment.supports(features.MASS_EXPIRY)
+        is_supported = moment.supports(rules.MASS_EXPIRY)
         return is_supported and self.store.ttls.has_more_due_than(STEP, moment.real_time_us)
 
     def _on_leased(self, moment: Moment, lease: Lease, tokens: range) -> None:
@@ -413,7 +413,7 @@ class Queue:
             store.streams[key] = None
         if lease.begun:
             self.delivered += len(tokens)
-            if moment.supports(features.QUEUE_ACTIVITY):
+            if moment.supports(rules.QUEUE_ACTIVITY):
                 holder, time_us = store.holders[key], moment.real_time_us
                 for token in tokens:
                     store.running[holder[token]] = time_us
@@ -446,7 +446,7 @@ class Queue:
         self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
     ) -> tuple[int, ...]:
         store, outcomes, acked = self.store, list[int](), list[Record]()
-        is_tracked, time_us = moment.supports(features.QUEUE_ACTIVITY), moment.real_time_us
+        is_tracked, time_us = moment.supports(rules.QUEUE_ACTIVITY), moment.real_time_us
         was_busy = is_tracked and moment.client in store.clients
         is_batch = is_tracked and len(rows) >= RUN_MIN
         for row in self._settle_runs(moment, rows, outcomes, acked) if is_batch else rows:
@@ -517,7 +517,7 @@ class Queue:
         return self.settle(moment, own, worker)
 
     def _keep_cause(self, moment: Moment, row: Settlement, worker: str) -> None:
-        if row.verb in (NACK, REJECTED) and moment.supports(features.FAILURE_CAUSES):
+        if row.verb in (NACK, REJECTED) and moment.supports(rules.FAILURE_CAUSES):
             self.store.causes.set(row.id, Cause.of(row, worker, moment.real_time_us))
 
     def _settle(self, moment: Moment, record: Record, row: Settlement) -> None:
@@ -540,7 +540,7 @@ class Queue:
     def _ensure_start(self, moment: Moment, message: int) -> None:
         """Time a job from now if its lease had expired, or is older than the cluster version."""
         record = self.store.leased.get(message)
-        if record is not None and record.begun and moment.supports(features.QUEUE_ACTIVITY):
+        if record is not None and record.begun and moment.supports(rules.QUEUE_ACTIVITY):
             self.store.running.setdefault(message, moment.real_time_us)
 
     def _settle_late(self, moment: Moment, row: Settlement, worker: str) -> int:
@@ -600,7 +600,7 @@ class Queue:
         record = store.leased.get(message)
         if record is not None and record.due_us == deadline_us <= moment.time_us:
             store.take_leased(record)
-            if record.begun and moment.supports(features.FAILURE_CAUSES):
+            if record.begun and moment.supports(rules.FAILURE_CAUSES):
                 store.causes.set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
             if record.begun:
                 self.outcomes.on_failure(moment, record.id, self.acked)
@@ -610,7 +610,7 @@ class Queue:
         record = store.delayed.get(message)
         if record is not None and record.due_us == deadline_us:
             store.take_delayed(record)
-            ready_us = deadline_us if moment.supports(features.QUEUE_ACTIVITY) else 0
+            ready_us = deadline_us if moment.supports(rules.QUEUE_ACTIVITY) else 0
             self._requeue(record, moment, ready_us=ready_us)
             return True
         record = store.waiting.get(message)
@@ -668,7 +668,7 @@ class Queue:
             expired
             and over > 0
             and record.reason != SUSPECT
-            and moment.supports(features.POISON_ISOLATION)
+            and moment.supports(rules.POISON_ISOLATION)
         )
         if record.begun and over >= 0 and not spared:
             reason = f"delivered {record.deliveries} times; {why}"
@@ -686,7 +686,7 @@ class Queue:
         return (
             expired.begun
             and expired.deliveries >= least
-            and moment.supports(features.POISON_ISOLATION)
+            and moment.supports(rules.POISON_ISOLATION)
         )
 
     def _backoff_us(self, expired: Record) -> int:
@@ -713,12 +713,12 @@ class Queue:
     def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
         store = self.store
         reason = reason[:REASON_MAX]
-        died_us = moment.real_time_us if moment.supports(features.DEAD_LETTER_TIMES) else 0
+        died_us = moment.real_time_us if moment.supports(rules.DEAD_LETTER_TIMES) else 0
         record = replace(record, token=token, begun=False, due_us=died_us, reason=reason)
-        if moment.supports(features.DEAD_LETTER_NOTES):
+        if moment.supports(rules.DEAD_LETTER_NOTES):
             record = store.split_off_note(record)
         store.put_dead(record)
-        if len(store.dead) > DEAD_MAX and not moment.supports(features.KEPT_DEAD_LETTERS):
+        if len(store.dead) > DEAD_MAX and not moment.supports(rules.KEPT_DEAD_LETTERS):
             self._drop_dead(store.dead[store.dead_order.first[0]], moment)
 
     def _drop_dead(self, record: Record, moment: Moment) -> None:
@@ -862,7 +862,7 @@ def _due_us(row: Row, put_at_us: int, moment: Moment, delay_us: int) -> int:
     """When a delay that starts now ends. That is with the ttl at the latest, so that an expired
     message blocks nothing."""
     due_us = moment.real_time_us + delay_us
-    if row.ttl_us and moment.supports(features.TTL_ENDS_DELAY):
+    if row.ttl_us and moment.supports(rules.TTL_ENDS_DELAY):
         return min(due_us, put_at_us + row.ttl_us)
     return due_us
 

@@ -14,9 +14,9 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
-from ... import features
 from ...errors import Code
 from ...limits.names import Prefixes
+from ...migration import rules
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.body_files import Blocks, BodyFile
 from ...replica.replica import Replica
@@ -173,7 +173,7 @@ class QueueTable(StateMachine):
         queue = self.queues.get(operation.queue)
         if queue is not None:
             return Declared(queue.settings, queue.paused)
-        has_reserve = moment.supports(features.RESERVES)
+        has_reserve = moment.supports(rules.RESERVES)
         if not self.prefixes.admits(operation.queue, len(self.queues), QUEUES_MAX, has_reserve):
             return TABLE_FULL
         self.prefixes.add(operation.queue)
@@ -622,7 +622,7 @@ def _next(queue: Queue, moment: Moment) -> Iterator[Record]:
     store = queue.store
     fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
     suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
-    order = store.order.live_at(moment.real_time_us if moment.supports(features.REAL_TIME) else 0)
+    order = store.order.live_at(moment.real_time_us if moment.supports(rules.REAL_TIME) else 0)
     ranked = heapq.merge(
         ((record.rank, record) for record in fresh),
         ((level << 64 | message, store.waiting[message]) for level, message in order),

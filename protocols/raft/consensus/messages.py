@@ -159,11 +159,3 @@ class SnapshotReceived(Message, frozen=True, tag=13):
 
 class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
     """The response to a heartbeat from a replica that is not complete (`application.py`)."""
-
-
-class SnapshotWanted(IncompleteResponse, frozen=True, tag=24):
-    """Only release 0.6 sends it, and gives it more meaning than an `IncompleteResponse`."""
-
-
-class StoppedResponse(IncompleteResponse, frozen=True, tag=25):
-    """As `SnapshotWanted`."""

@@ -13,7 +13,7 @@ REPORTED_S = 3.0
 
 @pytest.fixture
 def cluster():
-    return Cluster(cluster_version=4)
+    return Cluster(versioned=True)
 
 
 def fill(cluster, name):
@@ -81,7 +81,7 @@ def test_a_full_node_keeps_files_that_a_lagging_peer_does_not_know(cluster):
 
 def test_only_peers_of_version_4_get_reports():
     """An older one would drop the whole frame."""
-    cluster = Cluster(cluster_version=3)
+    cluster = Cluster(versioned=True)
     cluster.supported["n3"] = 4
     cluster.create()
     packets = []

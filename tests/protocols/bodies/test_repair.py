@@ -224,7 +224,7 @@ def test_copies_that_wait_for_the_disk_do_not_hold_back_snapshots(cluster: Clust
 
 
 def test_a_learner_is_promoted_only_with_all_files_on_its_disk() -> None:
-    cluster = Cluster(4, learners=["n4"], cluster_version=3)
+    cluster = Cluster(4, learners=["n4"], versioned=True)
     numbers = cluster.fall_behind("n4", 2)
     cluster.promotes = True
     cluster.disks["n4"].body_room = FILE
@@ -254,7 +254,7 @@ def test_a_leader_that_lacks_a_file_removes_learners_but_no_voter() -> None:
 
 
 def test_a_leader_does_not_remove_itself_while_the_other_voter_lacks_a_file() -> None:
-    cluster = Cluster(2, cluster_version=3, batched=True)
+    cluster = Cluster(2, versioned=True, batched=True)
     [number] = cluster.create()
     cluster.advance(3)
     assert cluster.group("n1", GROUP).hibernating
@@ -271,7 +271,7 @@ def test_a_leader_does_not_remove_itself_while_the_other_voter_lacks_a_file() ->
 
 
 def test_a_successor_has_its_bodies():
-    cluster = Cluster(cluster_version=3)
+    cluster = Cluster(versioned=True)
     [number] = cluster.create()
     cluster.cut = is_repair
     cluster.damage("n2", number, 0)

@@ -81,7 +81,7 @@ def test_a_gradual_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster
 def test_a_received_snapshot_replaces_one_that_waits_for_space() -> None:
     """The follower misses the drain, so its own state still needs the file that does not fit.
     That write makes its disk full, and its peers then tell it that the file is unused."""
-    cluster = Cluster(cluster_version=4)
+    cluster = Cluster(versioned=True)
     cluster.disks["n2"].body_room = 2 * FILE
     numbers = cluster.create(3)
     cluster.nodes["n2"].compact([GROUP])

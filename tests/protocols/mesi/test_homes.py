@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.checking import BAD_NAME
-from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
 from coterie.protocols.mesi.cacher.eviction import SAMPLE_EVERY, SAMPLES_MAX
 from coterie.protocols.mesi.home.home import ReadRound
@@ -13,7 +12,6 @@ from coterie.protocols.mesi.home.invalidation import RESEND_S, UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest
 from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S
 from coterie.protocols.mesi.validation import validate
-from coterie.protocols.records import CLUSTER_VERSION
 
 from support.cache_harness import CACHE, CacheHarness
 
@@ -118,10 +116,9 @@ def test_a_commit_does_not_renew_a_lapsed_confirmation() -> None:
     assert (99, 2) in harness.results and harness.read_at_home(harness.term) is None
 
 
-@pytest.mark.parametrize("version", [LISTED_HOLDERS - 1, CLUSTER_VERSION])
-def test_a_new_home_waits_for_earlier_leases(version: int) -> None:
+def test_a_new_home_waits_for_earlier_leases() -> None:
     """Which was confirmed just before the election, and gave it to one who did not know better."""
-    harness = CacheHarness(["a"], version=version)
+    harness = CacheHarness(["a"])
     harness.set(b"1", 1)
     harness.read("a", "other")  # lists it
     harness.run()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.home.directory import IDLE_S
 from coterie.protocols.mesi.home.holder_list import DEPARTURES_MAX, HOLD_S
 from coterie.protocols.mesi.home.home import SWEEP_S
@@ -85,14 +84,6 @@ def test_a_holder_that_missed_the_first_request_answers_the_second():
     harness.cut_off = ()
     wait(harness, REPEAT_S)
     assert harness.home.serving
-
-
-def test_an_older_cluster_lists_nobody_and_waits():
-    harness = holding("1", version=LISTED_HOLDERS - 1)
-    assert harness.log.machine.listed is None
-    fail_over(harness)
-    wait(harness, SOON_S)
-    assert not harness.home.serving
 
 
 def test_the_owner_of_a_dirty_line_keeps_its_lease():

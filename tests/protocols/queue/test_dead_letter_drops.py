@@ -2,8 +2,8 @@
 
 import pytest
 
-from coterie.protocols import features
 from coterie.protocols.errors import Code
+from coterie.protocols.migration import rules
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dead_letters
 from coterie.protocols.queue.dead_letters import REVIEW_S, DropSettings
@@ -61,7 +61,7 @@ def use_share(env, share, setting=MEMORY):
 
 
 @pytest.mark.parametrize(
-    ("version", "kept"), [(features.KEPT_DEAD_LETTERS, b"cba"), (7, b"cb")], ids=["new", "old"]
+    ("version", "kept"), [(rules.KEPT_DEAD_LETTERS, b"cba"), (7, b"cb")], ids=["new", "old"]
 )
 def test_only_an_older_cluster_drops_by_count_and_reports_it(monkeypatch, version, kept):
     monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
@@ -129,7 +129,7 @@ def test_a_followers_shortage_counts(env):
 
 
 def test_an_older_cluster_gets_no_entry(env):
-    env.group.replica.moment.cluster_version = features.KEPT_DEAD_LETTERS - 1
+    env.group.replica.moment.cluster_version = rules.KEPT_DEAD_LETTERS - 1
     entries = len(env.group.log)
     use_share(env, 100)
     env.pass_time(REVIEW_S)

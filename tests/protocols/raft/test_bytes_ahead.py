@@ -6,7 +6,7 @@ from support.raft_harness import RaftCluster
 
 
 def test_proposals_that_wait_out_a_stall_hold_back_bulk():
-    cluster = RaftCluster(3, groups=2, cluster_version=3, batched=True)
+    cluster = RaftCluster(3, groups=2, versioned=True, batched=True)
     cluster.advance(3.0)
     (leader,) = cluster.leaders(1)
     raft = cluster.nodes[leader]

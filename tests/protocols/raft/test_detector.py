@@ -70,10 +70,10 @@ class ConnectedCluster(RaftCluster):
         return self.leaders() in (["n2"], ["n3"])
 
 
-@pytest.fixture(params=[0, 3], ids=["awake", "hibernating"])
+@pytest.fixture(params=[False, True], ids=["awake", "hibernating"])
 def cluster(request):
-    made = ConnectedCluster(cluster_version=request.param)
-    assert made.group("n2").hibernating == bool(request.param)
+    made = ConnectedCluster(versioned=request.param)
+    assert made.group("n2").hibernating == request.param
     return made
 
 
@@ -170,7 +170,7 @@ def test_a_slow_follower_is_not_sent_its_entries_again(cluster):
 
 
 def test_slow_followers_wake_no_group_of_their_leader():
-    cluster = ConnectedCluster(cluster_version=3)
+    cluster = ConnectedCluster(versioned=True)
     round_number = cluster.group("n1").reads.round
     cluster.pause(["n2", "n3"], 1.0)
     assert cluster.group("n1").reads.round == round_number
@@ -210,7 +210,7 @@ def report_no_commit(monkeypatch):
 
 def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users(monkeypatch):
     report_no_commit(monkeypatch)
-    cluster = ConnectedCluster(cluster_version=3)
+    cluster = ConnectedCluster(versioned=True)
     freshness = Freshness("n2")
     cut_at = cluster.time
     cluster.cut = lambda packet: packet.sender == "n2"
@@ -220,16 +220,16 @@ def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users(monke
         assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
-@pytest.mark.parametrize("version", [0, 2, 3])
+@pytest.mark.parametrize("versioned", [False, True])
 @pytest.mark.parametrize("grace_s", [0.0, PEER_GRACE_S, 5.0])
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("reports_commit", [False, True])
 def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(
-    monkeypatch, version, grace_s, writes, reports_commit
+    monkeypatch, versioned, grace_s, writes, reports_commit
 ):
     if not reports_commit:
         report_no_commit(monkeypatch)
-    cluster = ConnectedCluster(5, cluster_version=version, settings=Settings(peer_grace_s=grace_s))
+    cluster = ConnectedCluster(5, versioned=versioned, settings=Settings(peer_grace_s=grace_s))
     freshness = Freshness("n2")
     cut_at = cluster.time
     minority = ("n1", "n2")
@@ -242,9 +242,9 @@ def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(
         assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
-@pytest.mark.parametrize("version", [0, 2, 3])
-def test_a_follower_serves_its_users_while_the_majority_pauses(version):
-    cluster = ConnectedCluster(5, cluster_version=version)
+@pytest.mark.parametrize("versioned", [False, True])
+def test_a_follower_serves_its_users_while_the_majority_pauses(versioned):
+    cluster = ConnectedCluster(5, versioned=versioned)
     freshness = Freshness("n2")
     paused = {name: cluster.nodes.pop(name) for name in ("n3", "n4", "n5")}
     for beat in range(60):
@@ -255,7 +255,7 @@ def test_a_follower_serves_its_users_while_the_majority_pauses(version):
         cluster.advance(BEAT_S)
         assert cluster.time < freshness.until
     assert cluster.is_undisturbed()
-    assert cluster.group("n2").hibernating == (version == 3)
+    assert cluster.group("n2").hibernating == versioned
 
 
 def test_an_unheard_follower_gets_no_empty_appends():

@@ -13,8 +13,8 @@ RESPONSE = HeartbeatResponse(0, 1, 1, 1)
 
 
 class Link:
-    def __init__(self, cluster_version=3):
-        self.cluster = RaftCluster(3, cluster_version=cluster_version)
+    def __init__(self):
+        self.cluster = RaftCluster(3, versioned=True)
         self.cluster.advance(3.0)
         self.raft = self.cluster.nodes[self.cluster.leaders()[0]]
         self.peer = self.raft.groups[0].voting_peers[0]
@@ -42,10 +42,6 @@ def test_a_lost_peer_is_not_probed_for_ever(closes):
     else:
         link.split(RESPONSE, link.raft.settings.transfer_silence_s)
     assert link.split(RESPONSE, 1) == ([RESPONSE], [])
-
-
-def test_an_old_cluster_gets_no_probes():
-    assert Link(cluster_version=1).split(RESPONSE, 1) == ([RESPONSE], [])
 
 
 def test_no_later_round_overtakes_a_catch_up_of_group_0():

@@ -32,7 +32,7 @@ class ConnectedCluster(RaftCluster):
 def idle(groups: int = 3, nodes: int = 3, *, rests: bool = False, **options) -> RaftCluster:
     """n1 leads every group, and all of them hibernate."""
     kind = ConnectedCluster if rests else RaftCluster
-    cluster = kind(nodes, groups=groups, cluster_version=3, batched=True, **options)
+    cluster = kind(nodes, groups=groups, versioned=True, batched=True, **options)
     cluster.turn_off_promotion()
     for number in range(groups):
         cluster.set_deadline("n1", cluster.time, number)
@@ -96,12 +96,6 @@ def test_nodes_send_their_heartbeats_in_step_with_the_leader_of_group_0():
         first.next_beat += 0.002
         cluster.advance(first.next_beat - cluster.time + 0.001)
         assert first.beat_us == second.beat_us
-
-
-def test_groups_stay_awake_below_cluster_version_3():
-    cluster = RaftCluster(groups=2, cluster_version=2)
-    assert not any(type(packet.message) is NodeHeartbeat for packet in traffic(cluster, 3.0))
-    assert len(awake(cluster)) == 6
 
 
 def test_a_write_wakes_only_its_group_and_reaches_every_replica():

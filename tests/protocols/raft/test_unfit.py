@@ -15,8 +15,7 @@ from coterie.protocols.raft.settings import Settings
 
 from support.raft_harness import RaftCluster
 
-AWAKE, HIBERNATING = 0, 4
-"""Cluster versions."""
+AWAKE, HIBERNATING = False, True
 BOTH = pytest.mark.parametrize("version", [AWAKE, HIBERNATING], ids=["awake", "hibernating"])
 BEAT_S = Settings().heartbeat_s
 
@@ -25,7 +24,7 @@ class Cluster(RaftCluster):
     """n1 leads both groups, and all connections are open."""
 
     def __init__(self, nodes=3, version=AWAKE, **options):
-        super().__init__(nodes, groups=2, cluster_version=version, **options)
+        super().__init__(nodes, groups=2, versioned=version, **options)
         for group in (0, 1):
             self.set_deadline("n1", self.time, group)
         self.advance(1.5)

@@ -131,7 +131,7 @@ class CacheChecker(Checker):
         if head and self._replaced_at.setdefault(head, result.version) != result.version:
             raise Violation(f"two writes of {name} have replaced the head {head!r}")
         old = self.values.get((name, operation.version)) if type(operation) is Cas else None
-        must_report = old in self.heads and not self.mode.durable  # at any cluster version
+        must_report = old in self.heads and not self.mode.durable
         if old is not None and head != old and (head or must_report):
             raise Violation(f"a write of {name} replaced {old!r}, but reports {head!r}")
 

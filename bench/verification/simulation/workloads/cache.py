@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
-
-from msgspec.structs import replace
 
 from .....clients.core.cache.plugin import CacheClientPlugin
 from .....clients.core.core import Core
@@ -19,8 +16,6 @@ BURST_CALLS, BURST_S = 12, 0.002
 """Enough overlapping calls to make a client busy."""
 
 CANCELS = 0.05
-
-OLDER_CLIENTS = 0.1
 
 
 def start(process: Process) -> None:
@@ -52,8 +47,6 @@ class CacheUser:
         self._plugin = process.host.driver.plugin(CacheClientPlugin)
         if process.chance(0.5):
             self._plugin.gather_calls = 4  # Simulated clients have few calls in flight.
-        if process.scenario.stream(f"release of {process.name}").random() < OLDER_CLIENTS:
-            self._never_renounce()
         process.host.after_receive.append(self._race_invalidations)
         process.host.after_send.append(self._note_pacing)
 
@@ -79,17 +72,6 @@ class CacheUser:
             await cache.read(*HOT_KEYS)
         else:
             await cache.read(key)
-
-    def _never_renounce(self) -> None:
-        """An older client does not decode `LineGrants.renounce`."""
-        plugin: Any = self._plugin
-        notify = plugin.on_notification
-
-        def on_notification(notification: Any, now: float) -> None:
-            grants = replace(notification.grants, renounce=False)
-            notify(replace(notification, grants=grants), now)
-
-        plugin.on_notification = on_notification
 
     def _race_invalidations(self, core: Core) -> None:
         """Use a key in the turn that acknowledges its invalidation, and let either message arrive

@@ -5,7 +5,6 @@ from __future__ import annotations
 from .....clients.errors import SettingsDiffer
 from .....protocols.mesi.messages import Configure, GetSettings
 from .....protocols.mesi.state.settings import DURABLE, HAS_KEYS
-from .....protocols.records import CLUSTER_VERSION
 from ..violation import Violation
 from .process import Process
 
@@ -24,7 +23,7 @@ async def _step(process: Process) -> None:
     """A "contested" cache is declared at partition 1 and never shows two settings. A "split" one is
     declared at another partition, as by an interrupted old client, and may become durable."""
     source, partitions = process.random, len(process.checkers.partitions)
-    contested = process.scenario.deployment.first_version == CLUSTER_VERSION and process.chance(0.5)
+    contested = process.chance(0.5)
     kind = "contested" if contested else "split"
     cache = f"{kind}-{int(process.scheduler.now / NAME_S[kind])}"
     if process.chance(0.2):

@@ -23,7 +23,6 @@ from .....clients.errors import (
     result_of,
 )
 from .....protocols.plugin import Message
-from .....protocols.records import CLUSTER_VERSION
 from ..checkers.suite import Checkers
 from ..cluster import Cluster
 from ..host import SimulatedHost
@@ -157,9 +156,7 @@ class Process:
             self.timed_out_s = self.scheduler.now
         elif isinstance(error, Unsupported):
             self.reach("unsupported_request")
-        # An upgrade repairs a declaration that is under way, by making its cache durable.
-        upgrades = self.scenario.deployment.first_version < CLUSTER_VERSION
-        if isinstance(error, SettingsDiffer) and not upgrades:
+        if isinstance(error, SettingsDiffer):
             raise Violation(f"{self.name} gets {error!r}")
         self.checkers.strict.on_error(self.name, error)
 

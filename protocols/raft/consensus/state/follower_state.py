@@ -20,8 +20,6 @@ class FollowerState:
         """The highest commit index heard, even beyond our log."""
         self.missed = range(0)
         """The latest entries that were committed before we received them."""
-        self.overrun_heartbeats = 0
-        """Consecutive heartbeats that commit beyond our log."""
         self.deferred_commit = 0
         """Known to be committed in our log; see `Group.adopt_commit`."""
         self.deferred_bytes = 0
@@ -80,9 +78,6 @@ class FollowerState:
         """A majority has stored these entries without us."""
         start = self.missed.start if self.missed.stop == first else first
         self.missed = range(start, last + 1)
-
-    def count_overrun(self, overrun: bool) -> None:
-        self.overrun_heartbeats = self.overrun_heartbeats + 1 if overrun else 0
 
     def defer_commit(self, commit: int, received_bytes: int) -> None:
         self.deferred_commit = max(self.deferred_commit, commit)

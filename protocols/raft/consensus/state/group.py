@@ -32,6 +32,7 @@ from ....records import (
 )
 from ....replica.replica import Replica
 from ....replica.snapshot import Header
+from ....versions import OLDEST, cluster_version
 from ..messages import RequestPreVote
 from .durability import Durability
 from .follower_state import FollowerState
@@ -359,10 +360,17 @@ class Group:
         application = self.turn.application
         return application.data.is_complete(self.group) and application.can_serve(self.group)
 
+    def holds_proposals(self) -> bool:
+        """Whether commands must wait, for an outage to be recorded or for the version to rise."""
+        return bool(self.time.skipped_us) or self.is_below_oldest
+
     def adopt_configuration(self) -> None:
         """Use the latest configuration in the log, committed or not (thesis §4.1)."""
         configuration = self.configuration
         members = configuration.members if configuration else ()
+        plugins = configuration.plugins if configuration else ()
+        self.is_below_oldest = cluster_version(plugins) < OLDEST
+        """The next entry would be applied under the rules of a version that no node runs."""
         self.members = {member.node: member for member in members}
         self.voters = sum(member.voter for member in members)
         self.joint = configuration.joint if configuration else ()

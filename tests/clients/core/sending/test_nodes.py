@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from coterie.clients.core.locating.replacement import ReplacementDetector
 from coterie.clients.core.sending.nodes import ENDPOINTS_MAX, Nodes
-from coterie.protocols import features
 from coterie.protocols.records import Member
 from coterie.protocols.session.messages import Located
 from coterie.protocols.versions import CLUSTER
@@ -54,7 +53,7 @@ def test_a_node_that_a_stale_leader_omitted_is_found_again():
 def respond_at(nodes, endpoint, node, **advertised):
     """From a node that can relay."""
     members = tuple(Member(name, 1, True, f"tcp://{at}") for name, at in advertised.items())
-    nodes.supported[endpoint] = (1, {CLUSTER: features.RELAYS})
+    nodes.supported[endpoint] = (1, {CLUSTER: 9})
     nodes.on_located(endpoint, Located(7, node, "a", 1, 0, members), 0.0)
 
 
