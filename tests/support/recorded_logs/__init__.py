@@ -1,0 +1,8 @@
+"""Logs that each release has applied with its own code, and what it computed for each step.
+
+- `scenarios.py` says what happens in them, and `composer.py` turns that into entries.
+- `player.py` applies them, under a release or under today's code.
+- `tickets.py` is their third-party plugin.
+
+`tests/compat/write_logs.py` records them, and `tests/compat/test_recorded_logs.py` replays them.
+"""
