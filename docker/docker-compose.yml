@@ -26,7 +26,6 @@ x-node: &node
     coterie: {}
 
 x-environment: &environment
-  COTERIE_BOOTSTRAP: all
   COTERIE_PEERS: "node1=node1:7001,node2=node2:7002,node3=node3:7003"
   # Peers and published ports need the node to listen on all addresses. There is no authentication,
   # so anyone who reaches these ports controls the node. Keep them published on 127.0.0.1 only, or

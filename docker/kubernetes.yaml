@@ -66,12 +66,11 @@ spec:
             matchLabels: {app.kubernetes.io/name: coterie}
       affinity:
         podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {app.kubernetes.io/name: coterie}
+          # Two pods on one machine could hold two of a partition's three copies.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: coterie}
       containers:
         - name: coterie
           image: coterie:latest  # build docker/Dockerfile, push it and name it here
@@ -101,7 +100,6 @@ spec:
                 coterie-0=coterie-0.coterie.$(NAMESPACE).svc:7001,
                 coterie-1=coterie-1.coterie.$(NAMESPACE).svc:7001,
                 coterie-2=coterie-2.coterie.$(NAMESPACE).svc:7001
-            - {name: COTERIE_BOOTSTRAP, value: all}
             - {name: COTERIE_KEYS, value: /etc/coterie/node.key}
             - {name: COTERIE_DATA, value: /data/node}
             - {name: COTERIE_HTTP_PORT, value: "8001"}

@@ -214,3 +214,12 @@ def test_the_store_is_also_read_from_a_snapshot(containers, cluster, tmp_path):
     containers.start(service(1, f"unix://{tmp_path}/none", COTERIE_PEERS=peers), "127.0.0.1")
     containers.wait(indexes=[0])
     assert containers.http(0, "PUT", "/cache/restored/k", b"v").status == 201
+
+
+def test_kubernetes_never_puts_two_nodes_on_one_machine():
+    objects = yaml.safe_load_all((DOCKER / "kubernetes.yaml").read_text())
+    [pod] = [one["spec"]["template"] for one in objects if one["kind"] == "StatefulSet"]
+    rules = pod["spec"]["affinity"]["podAntiAffinity"]
+    [term] = rules["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert term["topologyKey"] == "kubernetes.io/hostname"
+    assert term["labelSelector"]["matchLabels"] == pod["metadata"]["labels"]
