@@ -48,6 +48,8 @@ def settings(
         raise TypeError(f"name must be a string, not {name!r}")
     if name and (not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX):
         raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
+    if name and parsing.has_placeholder(name):
+        raise ValueError(f"name {name!r} {parsing.PLACEHOLDER}")
     return Settings(
         _endpoints(endpoints), name, float(session_ttl), float(timeout), key_file, is_default
     )

@@ -22,6 +22,17 @@ Word = TypeVar("Word", bound=str)
 YES, NO = ("1", "true", "yes", "y", "on"), ("0", "false", "no", "n", "off")
 CAPITAL_M = "M in a duration means minutes, not months; write m for minutes, or days as in 90d"
 
+PLACEHOLDER = "has a placeholder that was not replaced; give the value itself"
+
+_PLACEHOLDER = re.compile(
+    r"""
+      \$\{[A-Za-z_][^{}]*\} | \$\([A-Za-z_][\w ./-]*\) | \{\{[\w .|"'()-]+\}\} | %\(\w+\)s
+    | ^(?: \$[A-Za-z_]\w* | %\w+% )$
+    | # Random passwords have these characters too, so the rest counts only as a whole part.
+      (?<![^\s:/@=,._-]) (?: \$[A-Z_][A-Z0-9_]{2,} | <[A-Za-z][\w -]{2,}> ) (?![^\s:/@,&._-])
+    """,
+    re.VERBOSE,
+)
 _NUMBER = r"(?:[0-9][0-9_]{0,24}(?:\.[0-9]*)?|\.[0-9]+)"
 _UNITS_S = {
     name: seconds
@@ -53,6 +64,11 @@ def clean(text: str) -> str:
     """Drop the space and quotes that pasting or an environment file leaves around a value."""
     text = text.strip().strip("\ufeff\u200b")
     return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
+
+
+def has_placeholder(text: str) -> bool:
+    """Whether a shell or a template should have replaced a part, such as ${TOKEN} or {{ name }}."""
+    return _PLACEHOLDER.search(clean(text)) is not None
 
 
 def items(text: str) -> list[str]:
@@ -158,8 +174,10 @@ def path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
     if text.lower().startswith("file:///"):
         return Path(unquote(text[len("file://") :]))
     text = os.path.expandvars(os.path.expanduser(text))
-    if unset := re.match(r"\$\{?(\w+)", text):
+    if unset := re.search(r"(?:^\$|/\$|\$\{)\{?([A-Za-z_]\w*)(?![\w:])", text):
         raise ValueError(f"uses the variable {unset[1]}, which is not set")
+    if has_placeholder(text):
+        raise ValueError(PLACEHOLDER)
     if re.match(r"[A-Za-z]:\\|\.\.?\\", text):
         raise ValueError("is a Windows path; give a path on this machine, with forward slashes")
     return base / re.sub(r"""\\([ ()\[\]&;'"])""", r"\1", text)

@@ -99,7 +99,6 @@ def _write_cluster(directory: Path, nodes: tuple[Peer, ...], zones: dict[str, st
         settings = {
             "name": node.name,
             "peers": peers,
-            "bootstrap": "all",
             "keys": NODE_KEY,
             "data": "data",
         }

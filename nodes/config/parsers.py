@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Callable
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Literal, TypeAlias, cast, get_args
 
 from ...clients.config import key_files as keys
@@ -43,6 +44,12 @@ def token(text: str) -> str:
     if text and not re.fullmatch(r"[\x21-\x7e]{16,256}", text):
         raise InvalidSecret("a token has 16 to 256 printable ASCII characters, no spaces")
     return text
+
+
+def directory(text: str) -> Path:
+    if not parsing.clean(text):  # as from an unset variable
+        raise ValueError("is empty; write . for the current directory")
+    return parsing.path(text)
 
 
 def host_names(text: str) -> frozenset[str]:
@@ -158,6 +165,8 @@ def store_urls(text: str) -> tuple[str, ...]:
     text = parsing.clean(text)
     if text.lower() == EMBEDDED:
         return ()
+    if parsing.has_placeholder(text):
+        raise InvalidSecret(parsing.PLACEHOLDER)
     if text.count("://") > STORE_URLS_MAX:
         raise InvalidSecret(f"has more than {STORE_URLS_MAX} URLs; a few of the nodes are enough")
     # Imported only when needed, because redis-py is slow to load.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import field, fields
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar, cast
@@ -26,13 +27,12 @@ VALUE_CHARS_MAX, LIST_CHARS_MAX = 4_096, 32_768
 
 QUOTED_CHARS_MAX = 300
 
-_SET_BY_PLATFORMS = {
-    # For a Kubernetes Service or a Docker link that is called coterie-http.
-    "COTERIE_HTTP_PORT": re.compile(r"(tcp|udp|sctp)://\S+:\d+"),
-    # For a Docker link that is called coterie: the container's name, and the link's.
-    "COTERIE_NAME": re.compile(r"/[^/]+/coterie", re.IGNORECASE),
-}
-"""Variables that describe another container if they have this form. No valid value has it."""
+_PREFIX = "COTERIE_"
+_MISSPELT_RATIO = 0.85
+"""Higher than for a file's keys, because other programs' variables may have the same prefix."""
+
+_PORT_OF_SERVICE = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
+_NAME_OF_LINK = re.compile(r"/[^/]+/coterie", re.IGNORECASE)
 
 
 class ConfigurationError(ValueError):
@@ -54,10 +54,19 @@ class Setting(NamedTuple):
     help: str
     key: str
     form: Form
+    secret: bool = False
 
     @property
     def flag(self) -> str:
         return f"--{self.key.replace('_', '-')}"
+
+
+class NamedDirectory(NamedTuple):
+    """`is_required`: the operator has chosen its place, so it counts even while it is empty."""
+
+    source: str
+    path: Path
+    is_required: bool
 
 
 def setting(
@@ -70,7 +79,7 @@ def setting(
     secret: bool = False,
 ) -> T:
     """Declare a dataclass field as a setting. `key` is needed if it is not the field's name."""
-    declared = Setting(parse, default, help.format(default=default), key, form)
+    declared = Setting(parse, default, help.format(default=default), key, form, secret)
     return cast(T, field(metadata={"setting": declared}, repr=not secret))
 
 
@@ -91,20 +100,23 @@ class Sources:
         environ: Mapping[str, str],
         flags: Mapping[str, str | None],
     ) -> None:
-        self._settings = {**settings, "config": Setting(_config_path, "", "", "config", "text")}
+        self._settings = {**settings, "config": Setting(_config_path, "", "", "config", "path")}
         if unknown := flags.keys() - self._settings.keys():
             raise TypeError(f"there is no setting {min(unknown)!r}")
         self.flags = dict(flags)
         self._environ = {
             name: value for name, value in environ.items() if not _is_set_by_platform(name, value)
         }
+        _check_spelling(self._environ, self._settings)
         self._values: dict[str, str] = {}
+        self._absolute: set[str] = set()
         self.used: dict[str, tuple[str, str]] = {}
         """The text and the source of each setting read so far."""
         self.file: Path | None = self.read("config")
         if self.file is not None:
             try:
-                self._values = _load(self.file, {k: s.form for k, s in settings.items() if s.help})
+                forms = {key: each.form for key, each in settings.items() if each.help}
+                self._values, self._absolute = _load(self.file, forms)
             except ValueError as error:
                 raise ConfigurationError(str(self.file), None, str(error)) from None
         self.join = self._join_target()
@@ -132,6 +144,8 @@ class Sources:
         text = (declared.default or derived_default) if value is None else value
         if declared.help:
             self.used[key] = text, "default" if value is None else source
+        if declared.form != "path" and parsing.has_placeholder(value or ""):
+            raise ConfigurationError(source, None if declared.secret else text, parsing.PLACEHOLDER)
         try:
             return declared.parse(text, **context)
         except InvalidSecret as error:
@@ -140,8 +154,21 @@ class Sources:
             raise ConfigurationError(source, value, str(error)) from None
 
     def data_dir(self, node: str) -> Path:
+        return Path(self.read("data", str(self._default_data_dir(node))))
+
+    def other_data_dirs(self, node: str) -> Iterator[NamedDirectory]:
+        """The data directories that the variable and the file select, overridden or not."""
+        if text := self._environ.get("COTERIE_DATA", "").strip():
+            with contextlib.suppress(ValueError):  # Then it names no directory.
+                yield NamedDirectory("COTERIE_DATA", parsing.path(text), is_required=False)
+        if self.file is not None:
+            directory = Path(self._values.get("data") or self._default_data_dir(node))
+            # `coterie init` writes a relative path, which suits only a start in its folder.
+            yield NamedDirectory(f"{self.file}: data", directory, "data" in self._absolute)
+
+    def _default_data_dir(self, node: str) -> Path:
         base = self.file.absolute().parent if self.file else Path()
-        return Path(self.read("data", str(base / "coterie-data" / node)))
+        return base / "coterie-data" / node
 
     def _join_target(self) -> tuple[str, ...]:
         """The cluster to join, if any. Of `join` and `peers`, the higher source decides."""
@@ -161,7 +188,22 @@ class Sources:
 
 
 def _is_set_by_platform(variable: str, value: str) -> bool:
-    return variable in _SET_BY_PLATFORMS and bool(_SET_BY_PLATFORMS[variable].fullmatch(value))
+    """Whether Kubernetes or Docker describes another container with it, such as a Service that is
+    called coterie-http. No valid value has these forms."""
+    if variable == "COTERIE_NAME":
+        return bool(_NAME_OF_LINK.fullmatch(value))
+    return variable.endswith("_PORT") and bool(_PORT_OF_SERVICE.fullmatch(value))
+
+
+def _check_spelling(environ: Mapping[str, str], known: Mapping[str, Setting]) -> None:
+    """Reject a variable that is nearly a setting's, because the setting would keep its default."""
+    for variable, value in environ.items():
+        if not variable.upper().startswith(_PREFIX) or not value.strip():
+            continue
+        key = toml_text.normalize_key(variable[len(_PREFIX) :])
+        close = toml_text.closest_key(key, known, _MISSPELT_RATIO)
+        if close and (meant := _PREFIX + close.upper()) not in environ:
+            raise ConfigurationError(variable, None, f"is not a setting; did you mean {meant}?")
 
 
 def _config_path(text: str) -> Path | None:
@@ -171,12 +213,14 @@ def _config_path(text: str) -> Path | None:
     return path / "coterie.toml" if path.is_dir() else path
 
 
-def _load(path: Path, known: Mapping[str, Form]) -> dict[str, str]:
-    """The file's settings, each as the text that its flag would take."""
+def _load(path: Path, known: Mapping[str, Form]) -> tuple[dict[str, str], set[str]]:
+    """The file's settings, each as the text that its flag would take, and the keys of those that
+    are written as absolute paths."""
     table = toml_text.parse(read_text(path), known)
     if not table:
         raise ValueError('has no settings; write lines such as name = "node1"')
     values: dict[str, str] = {}
+    absolute: set[str] = set()
     for written, value in table.items():
         key = toml_text.normalize_key(written)
         if key not in known:
@@ -193,10 +237,12 @@ def _load(path: Path, known: Mapping[str, Form]) -> dict[str, str]:
             values[key] = _as_flag(value, known[key])
             _check_length(known[key], values[key])
             if known[key] == "path" and values[key]:
+                if values[key].startswith(("/", "~", "$")):
+                    absolute.add(key)
                 values[key] = str(parsing.path(values[key], path.absolute().parent))
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from None
-    return values
+    return values, absolute
 
 
 def _as_flag(value: object, form: Form = "text") -> str:
