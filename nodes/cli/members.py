@@ -88,8 +88,7 @@ def joined_peers(sources: Sources, dry_run: bool) -> str:
     directory = sources.data_dir(name)
     known = saved_peers(directory)
     if known is not None:
-        bind = sources.given("bind")
-        return rebound(known, name, bind) if bind and not sources.given("advertise") else known
+        return rebound(known, name, sources.given("bind"), sources.given("advertise"))
     try:
         address = own_address(sources.given("bind"), sources.given("advertise"))
         alone = sources.flags["peers"] = f"{parse_name(name)}={address}"

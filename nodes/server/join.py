@@ -28,10 +28,12 @@ def saved_peers(directory: Path) -> str | None:
     return None
 
 
-def rebound(peers: str, name: str, bind: str) -> str:
-    """The saved `peers`, with this node at `bind` if that is an address that others can use."""
+def rebound(peers: str, name: str, bind: str | None, advertise: str | None) -> str:
+    """The saved `peers`, with this node where it would join now, if its settings say where."""
+    if not (bind or advertise):
+        return peers
     try:
-        own = f"{name}={own_address(bind, None)}"
+        own = f"{name}={own_address(bind, advertise)}"
     except ValueError:  # A wildcard; or a mistake, which the configuration reports.
         return peers
     return ",".join(own if peer.startswith(f"{name}=") else peer for peer in peers.split(","))

@@ -46,9 +46,9 @@ def _of_joined(node: NodeConfiguration, peers: PeerLinks) -> Iterator[Reason]:
     if given != saved:
         message = (
             f"{node.name} tells its peers {saved}, which it saved when it joined, although --bind"
-            f" and --advertise give {given}"
+            f" gives {given}"
         )
-        yield Reason(Cause.OVERRIDDEN, message, step)
+        yield Reason(Cause.OVERRIDDEN, message, "restart it with its new address in --advertise")
     if peers.isolated:
         message = f"{node.name} uses its saved members in place of --join, and reaches none of them"
         yield Reason(Cause.OVERRIDDEN, message, f"start them; or if they have moved, {step}")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
+
 from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.server.join import rebound
 from coterie.nodes.server.overrides import overrides
@@ -147,8 +149,21 @@ def test_a_joined_node_reports_saved_addresses_that_no_longer_fit() -> None:
 
 def test_a_joined_node_follows_its_bind_address() -> None:
     saved = "a=127.0.0.1:1:2:3,ab=127.0.0.1:4:5:6"
-    assert rebound(saved, "a", "127.0.0.2:7:8:9") == "a=127.0.0.2:7:8:9,ab=127.0.0.1:4:5:6"
-    assert rebound(saved, "a", "0.0.0.0") == saved
+    assert rebound(saved, "a", "127.0.0.2:7:8:9", None) == "a=127.0.0.2:7:8:9,ab=127.0.0.1:4:5:6"
+    assert rebound(saved, "a", "0.0.0.0", None) == rebound(saved, "a", None, None) == saved
+
+
+@pytest.mark.parametrize(
+    ("bind", "own"),
+    [
+        ("0.0.0.0", "new:7005:7105:7205"),
+        (None, "new:7005:7105:7205"),
+        ("127.0.0.2:7:8:9", "new:7005:8:9"),
+    ],
+)
+def test_a_joined_node_follows_its_advertised_address(bind, own) -> None:
+    saved = "a=old:7001:7101:7201,b=other:7001:7101:7201"
+    assert rebound(saved, "a", bind, "new:7005") == f"a={own},b=other:7001:7101:7201"
 
 
 def test_a_removed_peer_is_not_dialled_although_the_settings_list_it() -> None:
