@@ -44,7 +44,10 @@ def dead(survey: Survey, has_keys: bool) -> Iterator[Reason]:
 
 
 def _step(name: str, has_keys: bool) -> str:
-    step = f"start it, or if it is gone for good: coterie member remove {name}"
+    step = (
+        "start it, with an empty data directory if its disk is lost. Only if it is gone for good:"
+        f" coterie member remove {name}"
+    )
     # A node that missed two steps of a rotation looks the same.
     return f"if it runs, give it its latest node.key. Otherwise {step}" if has_keys else step
 
