@@ -22,6 +22,7 @@ from ...protocols.replica.restoring import restore
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
+from .jump import PARTITION_NUMBER_MAX
 from .progress import Progress, silent
 from .restore import BodiesOf, create_cluster, partition_count, place_partitions
 from .saved_bodies import NewBodies, body_owners, read_blocks, replay
@@ -201,7 +202,8 @@ def _replay(
             partitions = partition_count(replica)
             if given_count not in (None, partitions):
                 raise CannotRecover(f"this cluster has {partitions} partitions; omit --partitions")
-        highest = max(highest, replica.number)
+        if replica.number < PARTITION_NUMBER_MAX:  # Otherwise it is group 0's, from the clock.
+            highest = max(highest, replica.number)
         yield replica, copy.last.term
     for group in range(1, partitions + 1):
         if group not in sources:

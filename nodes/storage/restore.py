@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -54,15 +55,12 @@ from ..plugins import installed, uses_external_store
 from . import backup
 from .data_directory import LOG, SNAPSHOTS
 from .disk import FileDisk
+from .jump import Jump
 from .log import Log
 from .progress import Progress, silent
 from .saved_bodies import NewBodies, PieceJoiner
 from .snapshots import SnapshotStore, new_digest
 from .verify import BackupReport, verify_backup
-
-RISE = 10**10
-"""The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
-16,384 times larger and must stay below 2^53 for JSON."""
 
 BodiesOf: TypeAlias = Callable[[GroupId], NewBodies]
 
@@ -188,6 +186,7 @@ def _restore_groups(
     load: Load, replicas: Replicas, initial: Configuration, nodes: Mapping[NodeId, Node]
 ) -> int:
     table = PlacementTable()
+    jump = Jump(time.time_ns() // 1000)
     groups = 0
 
     def bodies_of(group: GroupId) -> NewBodies:
@@ -198,7 +197,7 @@ def _restore_groups(
         group = replica.group
         replica.set_versions(initial.plugins)
         replica.hosting.load()
-        replica.moment.number += RISE
+        replica.moment.number = jump.number_after(replica)
         replica.schedule_digest()
         if group == CONTROL:
             table = place_partitions(replica, initial.members, partition_count(replica))

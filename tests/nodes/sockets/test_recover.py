@@ -14,8 +14,8 @@ from coterie.nodes import identity
 from coterie.nodes.admin.status import collect
 from coterie.nodes.cli.recover import recover
 from coterie.nodes.storage.disk import FileDisk
+from coterie.nodes.storage.jump import PARTITION_NUMBER_MAX, RISE
 from coterie.nodes.storage.log import Log
-from coterie.nodes.storage.restore import RISE
 from coterie.nodes.storage.verify import verify_log, verify_snapshot
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.records import (
@@ -137,7 +137,7 @@ def test_lost_partitions_start_empty_above_earlier_restores(old, new, tmp_path):
     snapshot(first, 4).unlink()
     output = run(first, to=new)
     assert "group 3 is damaged" in output and "no survivor holds groups 3, 4" in output
-    assert verify_snapshot(snapshot(new, 4)).header.number > 2 * RISE
+    assert 2 * RISE < verify_snapshot(snapshot(new, 4)).header.number < PARTITION_NUMBER_MAX
     with new_cluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
         cache = client.cache("values")
         assert set() < set(cache.items()) < set(VALUES.items())

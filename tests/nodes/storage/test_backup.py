@@ -18,7 +18,8 @@ from coterie.nodes.identity import UnreadableIdentity
 from coterie.nodes.plugins import installed
 from coterie.nodes.storage import backup
 from coterie.nodes.storage.data_directory import open_storage
-from coterie.nodes.storage.restore import RISE, PluginsDiffer, restore_backup
+from coterie.nodes.storage.jump import PARTITION_NUMBER_MAX, RISE
+from coterie.nodes.storage.restore import PluginsDiffer, restore_backup
 from coterie.nodes.storage.verify import verify_backup
 from coterie.protocols.lock.messages import Acquire, Granted
 from coterie.protocols.placement.messages import CreatePartitions
@@ -188,9 +189,32 @@ def test_all_nodes_begin_with_the_state_as_another_cluster(tmp_path: Path) -> No
         for group, replica in engine.replicas.items():
             replica.check()
             before = old[group].replica
-            assert replica.number == before.number + RISE
+            assert before.number + RISE <= replica.number < 2**53
+            assert group == CONTROL or replica.number < PARTITION_NUMBER_MAX
             assert replica.digest_at > replica.number
             assert (replica.applied, replica.time_us) == (before.applied, before.time_us)
+
+
+def numbers_after_restore(tmp_path, now_us, monkeypatch):
+    monkeypatch.setattr("time.time_ns", lambda: now_us * 1000)
+    restore_backup(tmp_path / "backup", tmp_path / str(now_us), PEERS)
+    engines = [started(tmp_path / str(now_us), peer.name) for peer in PEERS]
+    return {group: one.number for engine in engines for group, one in engine.replicas.items()}
+
+
+def test_a_second_restore_continues_above_what_the_first_has_issued(tmp_path, monkeypatch):
+    saved(tmp_path / "backup")
+    first_us, hour_s = 10**13, 3600
+    first = numbers_after_restore(tmp_path, first_us, monkeypatch)
+    second = numbers_after_restore(tmp_path, first_us + hour_s * 10**6, monkeypatch)
+    operations_per_s = {group: (second[group] - first[group]) // hour_s for group in first}
+    assert operations_per_s == {CONTROL: 1_000_000, 1: 1000, 2: 1000}
+
+
+def test_a_restore_jumps_ahead_even_if_the_clock_is_behind(tmp_path, monkeypatch):
+    old = saved(tmp_path / "backup")
+    numbers = numbers_after_restore(tmp_path, 0, monkeypatch)
+    assert numbers == {group: old[group].replica.number + RISE for group in numbers}
 
 
 def test_a_restored_cluster_has_at_most_five_voters(tmp_path: Path) -> None:

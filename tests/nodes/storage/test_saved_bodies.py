@@ -21,8 +21,9 @@ from coterie.nodes.plugins import installed
 from coterie.nodes.storage import backup
 from coterie.nodes.storage.disk import FileDisk
 from coterie.nodes.storage.dry_run import dry_run
+from coterie.nodes.storage.jump import RISE
 from coterie.nodes.storage.log import Log
-from coterie.nodes.storage.restore import RISE, restore_backup
+from coterie.nodes.storage.restore import restore_backup
 from coterie.nodes.storage.verify import verify_backup
 from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
