@@ -56,10 +56,9 @@ repeat = integer("--repeat", 1, 1, 100, "Number of paired runs; the median is sh
 durability = choice(
     "--durability", "fsync", ["fsync", "relaxed"], "Log durability of the temporary cluster."
 )
+# Not from COTERIE_ENDPOINTS: a shell has that for the real cluster.
 endpoints = click.option(
-    "--endpoints",
-    envvar="COTERIE_ENDPOINTS",
-    help="Use this running cluster instead of a temporary one.",
+    "--endpoints", help="Load this running cluster instead of a temporary one."
 )
 secure = click.option(
     "--secure", is_flag=True, help="Give the temporary cluster keys, and connect as a plain user."

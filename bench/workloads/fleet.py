@@ -77,7 +77,7 @@ def fleet(
     Exits 1 if a client loses its lock or reads a stale value.
     """
     if kill and endpoints:
-        raise WrongUsage("--kill starts its own cluster; omit --endpoints and COTERIE_ENDPOINTS")
+        raise WrongUsage("--kill starts its own cluster; omit --endpoints")
 
     def kill_leader() -> None:
         cluster.kill(cluster.leader())

@@ -20,10 +20,13 @@ from ...clients.cli.common import WrongUsage
 from ...clients.default_endpoints import announcing
 from ...protocols.raft.settings import PARTITIONS
 from ..config.configuration import SETTINGS, NodeConfiguration
+from ..config.parsers import EMBEDDED
 from ..config.sources import Sources
 from ..local import layout
 from ..local.layout import NodePlan, PlanDiffers
 from .common import DATA, checking, data_option, port_option
+
+FROM_VARIABLE = "env"
 
 
 def _options() -> list[click.Parameter]:
@@ -75,7 +78,7 @@ def configure(
 @data_option
 @port_option
 @click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of node1 [8001].")
-@click.option("--store", help=SETTINGS["store"].help)
+@click.option("--store", help="embedded, redis://…, or env to use COTERIE_STORE [embedded].")
 @click.option("--durability", help=SETTINGS["durability"].help)
 @click.option("--partitions", help=f"Partitions of a new cluster [{PARTITIONS}, or as saved].")
 @click.option("--election-timeout", help=SETTINGS["election_timeout"].help)
@@ -98,6 +101,9 @@ def up(
 
     The data stays in --data and is reused by the next run.
     """
+    from ..local.launcher import environment
+
+    store = _local_store(store)
     options = [
         word
         for key, value in settings.items()
@@ -105,19 +111,21 @@ def up(
         for word in (SETTINGS[key].flag, value)
     ]
     # Not a flag: command lines are visible to all users, and the URL may hold a password.
-    env = {} if store is None else {"COTERIE_STORE": store}
+    env = {"COTERIE_STORE": store}
     lock: layout.DirectoryLock | None = None
     try:
         plans = _plans(data, nodes, port, http_port)
         with checking():  # once here, before every node fails on an invalid setting
             flags = layout.node_flags(plans, 0, data)
-            NodeConfiguration.from_options(os.environ, **flags, **settings, store=store, keys="")
+            environ = environment(env)
+            NodeConfiguration.from_options(environ, **flags, **settings, store=store, keys="")
         data.mkdir(parents=True, exist_ok=True)
         lock = layout.DirectoryLock(data)
         layout.check_ports(plans)
         if detach:
             lock.release()
             options += [] if http_port is None else ["--http-port", str(http_port)]
+            options += ["--store", FROM_VARIABLE]
             options += ["--one-leader"] if one_leader else []
             sys.exit(_detach(data, plans, options, env))
         with announcing([plan.endpoint for plan in plans]):
@@ -136,6 +144,22 @@ def up(
     finally:
         if lock is not None:
             lock.release()
+
+
+def _local_store(flag: str | None) -> str:
+    """The store of `up`. A shell may have the real cluster's settings, so it takes none unasked."""
+    inherited = os.environ.get("COTERIE_STORE", "").strip()
+    if os.environ.get("COTERIE_CONFIG", "").strip():
+        raise WrongUsage("COTERIE_CONFIG: `up` reads no config file; unset it, or use `node`")
+    if flag == FROM_VARIABLE:
+        if not inherited:
+            raise WrongUsage("--store env: COTERIE_STORE is not set")
+        return inherited
+    if flag is None and inherited not in ("", EMBEDDED):
+        raise WrongUsage(
+            "COTERIE_STORE is set; add --store env to use that Redis, or --store embedded"
+        )
+    return EMBEDDED if flag is None else flag
 
 
 def _plans(

@@ -43,6 +43,12 @@ LOG_BYTES = 1024 * 1024
 LOG_LINES = 12
 """Last lines of a node's standard error shown with an error."""
 
+NOT_INHERITED = frozenset(
+    f"COTERIE_{key.upper()}"
+    for key in ("config", "data", "join", "store", "initial_store", "bootstrap_file")
+)
+"""The variables that would lead a node to another cluster, or to its files or its Redis."""
+
 
 class NodeNotRunning(CoterieError, RuntimeError):
     """The node has exited or was never started; `restart(i)` starts it again."""
@@ -332,7 +338,8 @@ def describe_exit(code: int | None) -> str:
 
 def environment(env: Mapping[str, str] | None) -> dict[str, str]:
     """The environment for a child, with PYTHONPATH set in case this package is not installed."""
-    environment = {**os.environ, **(env or {})}
+    inherited = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
+    environment = {**inherited, **(env or {})}
     package = Path(__file__).resolve().parents[2]
     for entry in sys.path:
         found = Path(entry or ".") / (__package__.partition(".")[0])
