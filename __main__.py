@@ -118,8 +118,10 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> object:
         from .clients.cli.common import Denied, plain_warnings
+        from .clients.cli.streams import escape_output
         from .clients.errors import PermissionDenied
 
+        escape_output()
         try:
             with plain_warnings():
                 return super().invoke(ctx)

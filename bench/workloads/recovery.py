@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import msgspec
 
+from ...clients.cli.streams import unescaped
 from ...nodes.local.cluster import LocalCluster
 from ..harness import options
 from ..harness.clusters import (
@@ -115,7 +116,7 @@ def recovery(operations: int, backlog: int, body: int, durability: str, as_json:
 
     def progress(done: int) -> None:
         if not as_json and sys.stderr.isatty():
-            click.echo(f"\r{done:,} of {operations:,} operations ", nl=False, err=True)
+            click.echo(f"\r{done:,} of {operations:,} operations ", unescaped(sys.stderr), nl=False)
 
     with temporary_cluster(durability) as cluster:
         found = measure(cluster, operations, durability, progress)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import re
 import sys
 import warnings
 from base64 import b64encode
@@ -19,6 +18,8 @@ from ..config import parsing
 from ..config.slips import SlipWarning
 from ..default_endpoints import DEFAULT_ENDPOINT, default_endpoints
 from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
+from ..terminal import CONTROLS
+from ..terminal import escaped as escaped
 from .values import Seconds
 
 if TYPE_CHECKING:
@@ -28,9 +29,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_S = 5.0
 INPUT_BYTES_MAX = 1 << 20
 """The limit of both message bodies and cache values."""
-
-_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
-"""Characters that command a terminal, break a line or reorder it."""
 
 
 class Failed(click.ClickException):
@@ -204,11 +202,6 @@ timeout_option = click.option(
 )
 
 
-def escaped(text: str, keep: str = "") -> str:
-    """Replace control characters, except those in `keep`, with backslash escapes."""
-    return _CONTROLS.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
-
-
 def note(text: str) -> None:
     """Tell a person something, apart from the output that scripts read."""
     with suppress(OSError):
@@ -217,7 +210,7 @@ def note(text: str) -> None:
 
 def echo_json(value: object) -> None:
     text = json.dumps(value, ensure_ascii=False)
-    click.echo(_CONTROLS.sub(lambda c: f"\\u{ord(c[0]):04x}", text))
+    click.echo(CONTROLS.sub(lambda c: f"\\u{ord(c[0]):04x}", text))
 
 
 def echo_bytes(data: bytes, newline: bool = False) -> None:

@@ -17,8 +17,11 @@ from typing import NamedTuple, Protocol
 from ...bus.zeromq.options import RawSocket
 from ..core.core import Core
 from ..core.sending.window import WindowSizes
+from ..terminal import escape_logs
 from . import clock
 from .connections import Connections, Owner
+
+escape_logs()
 
 
 class WallClock(Protocol):

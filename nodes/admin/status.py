@@ -13,6 +13,7 @@ import msgspec
 
 from ...clients.config.key_files import KeyPath
 from ...clients.config.parsing import describe_bytes
+from ...clients.terminal import escaped
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.queue.stats import LISTED_MAX
 from ...protocols.replica.body_files import UNLIMITED
@@ -370,7 +371,8 @@ def summary(status: Status) -> str:
         lines.append(f"plugin {plugin.name}: {state}" + (lacking and f"; missing on {lacking}"))
     for problem in diagnosis.problems:
         level = "error" if problem in diagnosis.errors else "warning"
-        lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
+        # Also newlines, with which a plugin's error could add lines of its own.
+        lines += [f"{level}: {escaped(problem.message)}", f"  next: {escaped(problem.next_step)}"]
         if problem.code == Cause.QUEUE_LIMIT:
             lines += [f"  {line}" for line in _largest_queues(status)]
     return "\n".join(lines)

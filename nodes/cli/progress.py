@@ -18,7 +18,8 @@ def byte_bar() -> Iterator[Progress]:
         yield silent
         return
     from rich import progress
-    from rich.console import Console
+
+    from ...clients.cli.console import EscapingConsole
 
     columns = (
         progress.TextColumn("{task.description}", markup=False),
@@ -28,7 +29,7 @@ def byte_bar() -> Iterator[Progress]:
     )
     # Standard output may carry a backup, so rich must leave it alone.
     bar = progress.Progress(
-        *columns, console=Console(stderr=True), transient=True, redirect_stdout=False
+        *columns, console=EscapingConsole(stderr=True), transient=True, redirect_stdout=False
     )
 
     def start(label: str, total: int) -> Advance:
@@ -51,10 +52,11 @@ def byte_bar() -> Iterator[Progress]:
 def count_bar(label: str) -> Iterator[Callable[[int, int, str], None]]:
     """Yield `show(done, total, note)`. Without a terminal it prints each new note as a line."""
     from rich import progress
-    from rich.console import Console
     from rich.table import Column
 
-    console, last = Console(stderr=True), ""
+    from ...clients.cli.console import EscapingConsole
+
+    console, last = EscapingConsole(stderr=True), ""
     columns = (
         label,
         progress.BarColumn(20),

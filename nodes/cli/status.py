@@ -165,9 +165,9 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
         click.echo(json.dumps(content, indent=2))
     else:
         if sys.stdout.isatty():
-            from rich.console import Console
+            from ...clients.cli.console import EscapingConsole
 
-            console = Console(highlight=False)
+            console = EscapingConsole()
             console.print(to_table(found, console.width))
             click.echo(f"\n{summary(found)}")
         else:

@@ -19,6 +19,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from ...clients.cli.console import EscapingConsole
 from ...clients.config.parsing import describe_bytes
 from ..admin.report import Process, Responses, Traffic
 from ..admin.status import Observer, Status, fitted_table, queue_space, summary, to_table
@@ -259,7 +260,7 @@ def top(endpoints: str) -> NoReturn:
     When the output is not a terminal, print one sample of one second.
     """
     terminal = sys.stdout.isatty()
-    console = Console(highlight=False, width=None if terminal else PIPE_WIDTH)
+    console = EscapingConsole(width=None if terminal else PIPE_WIDTH)
     with checking("--endpoints"):
         sys.exit(_show(console, listed(endpoints), live=terminal))
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...clients.cli.streams import unescaped
 from ..local.cluster import LocalCluster
 from . import cache as demo_cache
 from . import deadlock as demo_deadlock
@@ -133,7 +134,7 @@ class Table:
             lines.append(f"  {name:10}{lock.holder:12}{lock.token:>10}{lock.grants:>10}")
         lines += ["", f"  overlaps {run.overlaps}   tokens out of order {run.not_rising}"]
         up = f"\x1b[{self._lines}A" if self._lines else ""
-        click.echo(up + "\n".join(f"\x1b[2K{line}" for line in lines))
+        click.echo(up + "\n".join(f"\x1b[2K{line}" for line in lines), unescaped(sys.stdout))
         self._lines = len(lines)
 
 

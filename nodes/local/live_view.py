@@ -16,12 +16,13 @@ def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
     if not sys.stdout.isatty():
         yield None
         return
-    from rich.console import Console, Group
+    from rich.console import Group
     from rich.live import Live
 
+    from ...clients.cli.console import EscapingConsole
     from ..admin.status import Observer, summary, to_table
 
-    console = Console(highlight=False)
+    console = EscapingConsole()
     with (
         Observer(endpoints, keys="") as observer,
         Live(console=console, auto_refresh=False, transient=True) as live,

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
 import click
-from rich.console import Console
 from rich.progress import track
 
+from ....clients.cli.console import EscapingConsole
 from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
 from .faults.single import SINGLE_FAULTS
@@ -223,7 +223,7 @@ def _run_one(seed: int, options: Options, trace: bool) -> None:
 
 def _run_many(seeds: range, options: Options, processes: int) -> Totals:
     totals, began = Totals(), time.monotonic()
-    console = Console(stderr=True)
+    console = EscapingConsole(stderr=True)
     outcomes: Iterable[tuple[Summary, float] | str] = _outcomes(seeds, options, processes)
     if console.is_terminal:
         outcomes = track(outcomes, "runs", total=len(seeds), console=console, transient=True)
