@@ -360,6 +360,14 @@ class Group:
         application = self.turn.application
         return application.data.is_complete(self.group) and application.can_serve(self.group)
 
+    @property
+    def is_below_oldest(self) -> bool:
+        """Whether the next entry would be applied under the rules of a version that no node runs.
+
+        A partition's configuration lists no versions until they rise. Its replica knows them.
+        """
+        return self._logged_version < OLDEST and cluster_version(self.replica.versions) < OLDEST
+
     def holds_proposals(self) -> bool:
         """Whether commands must wait, for an outage to be recorded or for the version to rise."""
         return bool(self.time.skipped_us) or self.is_below_oldest
@@ -368,9 +376,7 @@ class Group:
         """Use the latest configuration in the log, committed or not (thesis §4.1)."""
         configuration = self.configuration
         members = configuration.members if configuration else ()
-        plugins = configuration.plugins if configuration else ()
-        self.is_below_oldest = cluster_version(plugins) < OLDEST
-        """The next entry would be applied under the rules of a version that no node runs."""
+        self._logged_version = cluster_version(configuration.plugins) if configuration else 1
         self.members = {member.node: member for member in members}
         self.voters = sum(member.voter for member in members)
         self.joint = configuration.joint if configuration else ()
