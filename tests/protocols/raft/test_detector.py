@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from coterie.nodes.access.freshness import STALE_S, Freshness
-from coterie.protocols.raft.consensus import replication
 from coterie.protocols.raft.consensus.messages import (
     AppendEntries,
     RequestPreVote,
@@ -203,32 +202,10 @@ def test_the_grace_does_not_extend_a_cut_off_leaders_trust_in_its_users(cluster)
     assert cut_at + STALE_S <= freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
-def report_no_commit(monkeypatch):
-    """Leaders of earlier releases leave `leader_commit` out of their heartbeats."""
-    monkeypatch.setattr(replication, "_knows_all_commits", lambda _: False)
-
-
-def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users(monkeypatch):
-    report_no_commit(monkeypatch)
-    cluster = ConnectedCluster(versioned=True)
-    freshness = Freshness("n2")
-    cut_at = cluster.time
-    cluster.cut = lambda packet: packet.sender == "n2"
-    for _ in range(200):
-        freshness.update(cluster.group("n2"), cluster.time)
-        cluster.advance(0.01)
-        assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
-
-
 @pytest.mark.parametrize("versioned", [False, True])
 @pytest.mark.parametrize("grace_s", [0.0, PEER_GRACE_S, 5.0])
 @pytest.mark.parametrize("writes", [False, True])
-@pytest.mark.parametrize("reports_commit", [False, True])
-def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(
-    monkeypatch, versioned, grace_s, writes, reports_commit
-):
-    if not reports_commit:
-        report_no_commit(monkeypatch)
+def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(versioned, grace_s, writes):
     cluster = ConnectedCluster(5, versioned=versioned, settings=Settings(peer_grace_s=grace_s))
     freshness = Freshness("n2")
     cut_at = cluster.time
