@@ -84,7 +84,7 @@ class AsyncClusterFence(Named):
         """Free this fence's place in the cluster, and return the number of fences deleted.
 
         Its stale tokens stay stale. With `prefix`, delete every fence whose name begins with this
-        one's, which needs the rule `lock:*:write`. Needs cluster version 7.
+        one's, which needs the rule `lock:*:write`.
         """
         operation = (DeleteFences if check_flag("prefix", prefix) else DeleteFence)(self.name)
         count, more = 0, True

@@ -102,7 +102,7 @@ class QueueBatchRoutes:
         """Enqueue all of the messages or none."""
         queue = self._cluster.queue(name_in_query(request))
         rows = convert_rows("messages[{}]", request.json(PutBody).messages, _row)
-        return Response(await put_rows(self._cluster, queue, request, rows))
+        return Response(await put_rows(queue, request, rows))
 
     @route("POST /api/queue/settle", MessagesSettled, NAME, body=SettleBody, is_batch=True)
     async def settle(self, request: Request) -> Response:

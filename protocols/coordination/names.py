@@ -1,8 +1,8 @@
 """Registers sessions as users of named primitives, within the limits on names.
 
 A use keeps a primitive alive, so that a child process can set an event and exit before its parent
-looks. Uses are therefore kept until a limit is reached. From cluster version 3, the least recently
-used ones that hold nothing are then forgotten to make room.
+looks. Uses are therefore kept until a limit is reached. The least recently used ones that hold
+nothing are then forgotten to make room.
 """
 
 from __future__ import annotations

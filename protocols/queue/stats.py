@@ -139,7 +139,8 @@ def _details(stats: QueueStats, memory_bytes: int, disk_bytes: int) -> dict[str,
 
 
 def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
-    yield from numbers("queue", report, COUNTERS)
+    totals = {key: value for key, value in report.items() if key not in ("count", "oldest_s")}
+    yield from numbers("queue", totals, COUNTERS)
     yield gauge("queue_queues", "Queues that this node leads.", report["count"])
     yield gauge("queue_oldest_seconds", "Age of their oldest ready message.", report["oldest_s"])
     queues = report["queues"]

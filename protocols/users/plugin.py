@@ -44,7 +44,7 @@ class UsersPlugin(ValidatingPlugin):
             super().on_request(request)
 
     def _validate(self, request: Request, operation: Any) -> Failure | None:
-        if type(operation) is Cancel:  # it would pass the version gate, into older nodes' logs
+        if type(operation) is Cancel:
             return Failure(Code.MALFORMED, "changes to users cannot be cancelled")
         if isinstance(operation, AddUser | UpdateUser):
             # A user may keep the rules of a plugin that has been uninstalled.

@@ -173,7 +173,7 @@ class UserTable(StateMachine):
         return UserList(tuple(self._users[name] for name in names), self.revision)
 
     def snapshot(self) -> Iterable[bytes]:
-        """Nothing until the first change, so that version 1 nodes produce the same bytes."""
+        """A table that has never changed has no chunk."""
         head, users = (self.revision, self.removed_at, self._last_id), list(self._users.values())
         starts = range(0, len(users) or 1, PAGE) if self.revision else ()
         return (msgspec.msgpack.encode((*head, users[n : n + PAGE])) for n in starts)

@@ -12,8 +12,6 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.nodes.monitoring.metrics import DEPRECATED
-
 from support.clusters import new_cluster
 from support.http_client import http_request
 from support.redis_server import NEEDED, redis_server
@@ -90,13 +88,9 @@ def test_nodes_serve_every_named_metric_and_label_by_the_conventions():
             c.cache("pages").get("a")
             c.topic("news").publish(b"")
         served = scrape(cluster)
-        path = "/metrics?format=prometheus&deprecated="
-        assert http_request(cluster.http[0], "GET", path + "maybe").status == 400
         for url in cluster.http:
-            promtool(
-                "check", "metrics", text=http_request(url, "GET", path + "false").body.decode()
-            )
-    assert all(served[name] for name in DEPRECATED)
+            text = http_request(url, "GET", "/metrics?format=prometheus").body.decode()
+            promtool("check", "metrics", text=text)
     queries = [rule["expr"] + " " + rule["annotations"]["summary"] for rule in RULES]
     queries += [target["expr"] + " " + target["legendFormat"] for target in TARGETS]
     queries += [variable["query"] for variable in DASHBOARD["templating"]["list"]]

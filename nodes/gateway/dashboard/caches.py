@@ -171,5 +171,5 @@ class CacheViews:
         try:
             request = self._cluster.driver.request(call, True)
             return expect(await asyncio.wait_for(request, TTL_WAIT_S), Ttl)
-        except (CoterieError, TimeoutError):  # also below cluster version 3
+        except (CoterieError, TimeoutError):
             return None

@@ -52,9 +52,9 @@ _PLUGIN_FAULTS = (Cause.PLUGIN_STOPPED, Cause.PLUGIN_UNSAVED)
 class NodeCache(msgspec.Struct):
     """All caches at one node, since it started.
 
-    `hits` and `misses` are the reads without and with a fetch. `reads_with_value` found their key;
-    older nodes do not count them. `limit_bytes` bounds all values. If it is 0, only the volatile
-    ones are bounded, by `volatile_limit_bytes`.
+    `hits` and `misses` are the reads without and with a fetch. `reads_with_value` found their key.
+    `limit_bytes` bounds all values. If it is 0, only the volatile ones are bounded, by
+    `volatile_limit_bytes`.
     """
 
     hits: int

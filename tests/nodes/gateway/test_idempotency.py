@@ -9,7 +9,6 @@ from coterie.nodes.gateway import idempotency, paths
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.queues import Received, ReceivedList
 from coterie.nodes.gateway.routing import Request, Response
-from coterie.nodes.memory_shares import MOST
 from coterie.protocols.users.messages import User
 from coterie.protocols.users.rules import NODE, Rights
 
@@ -61,22 +60,6 @@ def test_a_response_is_replayed_for_a_minute_under_load(clock):
     asyncio.run(main())
 
 
-def test_a_full_cache_refuses_new_keys_before_they_take_effect(clock):
-    async def main():
-        queue = Queue("x" * (MOST.http_stored_responses // 256))
-        ids = [await queue.receive(str(number)) for number in range(256)]
-        clock[0] = 15.0
-        with pytest.raises(HttpError) as refused:
-            await queue.receive("new")
-        assert (refused.value.status, refused.value.headers) == (429, {"Retry-After": "45"})
-        assert queue.leased == set(ids)
-        assert [await queue.receive(str(number)) for number in range(256)] == ids
-        clock[0] = 60.0
-        assert await queue.receive("new") not in ids
-
-    asyncio.run(main())
-
-
 def test_concurrent_receives_with_one_key_lease_one_message():
     async def main():
         queue = Queue()
@@ -101,7 +84,7 @@ def test_an_idle_cache_frees_its_responses(monkeypatch):
 
 def test_a_full_cache_leaves_a_request_to_the_clusters_records():
     async def main():
-        queue = Queue(records_keys=lambda: True)
+        queue = Queue()
         queue.cache.limit_bytes = 1
         assert [await queue.receive(key) for key in "aba"] == ["0", "1", "0"]
         assert len(queue.cache._cache) == 1
@@ -111,7 +94,7 @@ def test_a_full_cache_leaves_a_request_to_the_clusters_records():
 
 def test_receives_that_waited_together_do_not_overfill_the_cache():
     async def main():
-        queue = Queue(records_keys=lambda: True)
+        queue = Queue()
         queue.cache.limit_bytes = 1
         await asyncio.gather(*[queue.receive(str(key)) for key in range(100)])
         assert (len(queue.leased), len(queue.cache._cache)) == (100, 1)

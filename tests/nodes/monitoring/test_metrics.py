@@ -126,7 +126,7 @@ def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     assert found["coterie_turn_seconds_bucket", (("le", "+Inf"),)] == 2
     assert found["coterie_turn_seconds_sum", ()] == pytest.approx(0.0104)
     assert found["coterie_dropped_total", (("cause", "empty"),)] == 2
-    assert found["coterie_log_write_seconds", (("quantile", "0.99"),)] == 0.0015
+    assert found["coterie_log_write_p99_seconds", ()] == 0.0015
     lock = ("protocol", "lock")
     assert found["coterie_results_total", (lock, ("result", "Granted"))] == 1
     assert found["coterie_results_total", (lock, ("result", "Failure"))] == 1
@@ -141,15 +141,15 @@ def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     assert found["coterie_bus_bytes_total", way] == 1
 
 
-@pytest.mark.parametrize(("version", "window_s"), [(6, 0), (7, 300)])
-def test_an_unfinished_upgrade_shows_with_what_it_withholds(status, version, window_s):
-    status["raft"] |= {"cluster_version": version, "supported_versions": {"cluster version": 7}}
+@pytest.mark.parametrize("version", [9, 10])
+def test_an_unfinished_upgrade_shows_with_what_it_withholds(status, version):
+    status["raft"] |= {"cluster_version": version, "supported_versions": {"cluster version": 10}}
     found, text = samples(prometheus(status)), document(status)["upgrade_withholds"]
-    assert ("Idempotency-Keys" in text) == (version == 6)
-    assert found["coterie_upgrade_unfinished", (("withheld", text),)] == (version == 6)
+    assert bool(text) == (version == 9)
+    assert found["coterie_upgrade_unfinished", (("withheld", text),)] == (version == 9)
     assert found["coterie_cluster_version", ()] == version
-    assert found["coterie_idempotency_window_seconds", (("group", "1"),)] == window_s
-    assert document(status)["groups"]["1"]["idempotency_window_s"] == window_s
+    assert found["coterie_idempotency_window_seconds", (("group", "1"),)] == 300
+    assert document(status)["groups"]["1"]["idempotency_window_s"] == 300
 
 
 @pytest.mark.parametrize(("group", "voter", "left"), [(0, False, 0), (0, True, 1), (1, False, 1)])

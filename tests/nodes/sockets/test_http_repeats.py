@@ -8,7 +8,6 @@ import pytest
 from coterie.clients.cache.cache import AsyncCache
 from coterie.clients.errors import Busy
 from coterie.clients.queues.keyed import KeyedQueue
-from coterie.nodes.gateway.server import Gateway
 
 from support.fixtures import module_client  # noqa: F401
 from support.http_client import http_request
@@ -41,17 +40,6 @@ def test_a_put_that_lost_a_race_at_first_is_written_once(cluster, nodes, client,
     cache["a"] = b"later"
     send(nodes[0])
     assert cache["a"] == b"later"
-
-
-@pytest.mark.parametrize("bodies", [["a"], ["a", "b"]])
-def test_a_node_that_missed_the_upgrade_stores_no_put_again(
-    cluster, nodes, client, name, monkeypatch, bodies
-):
-    send, again = request("POST", f"/queue/{name}", bodies), []
-    first = send(nodes[0])
-    monkeypatch.setattr(Gateway, "_records_keys", lambda _: False)
-    at_own_gateway(cluster.endpoints, lambda url: again.append(send(url)))
-    assert again == [first] and client.queue(name).qsize() == len(bodies)
 
 
 def test_messages_whose_record_is_refused_return_uncounted(cluster, client, name, monkeypatch):

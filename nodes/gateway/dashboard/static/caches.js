@@ -37,7 +37,7 @@ function withRecentCounts(nodes) {
   });
 }
 
-/** The share of reads that found a value. Older nodes do not count them. */
+/** The share of reads that found a value. */
 function hitRate(counts) {
   const known = counts.filter((one) => one.reads_with_value != null);
   const sum = (value) => known.reduce((total, one) => total + value(one), 0);
