@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from types import TracebackType
 from typing import Any, TypeAlias
 
@@ -26,7 +27,7 @@ from ..arguments import (
     wait_of,
 )
 from ..callbacks import check_callback
-from ..core.queues.records import Receiver, Subscription, Unsubscribe
+from ..core.queues.records import Receipt, Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
 from ..runtime.clock import now
@@ -36,11 +37,14 @@ from ..runtime.threads import report_in_thread, running_loop
 from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .job_failures import describe_failed_job, report_failed_job
+from .keeping import is_used_beyond_loop
 from .message import HOW_TO_STOP, AsyncMessage, Message
 from .requests import make_receiver
 from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
+LOOPS_MAX = 10_000
+"""Threads or tasks whose latest message an iterator remembers."""
 
 RetryDelay: TypeAlias = Duration | Sequence[Duration] | None
 
@@ -55,8 +59,13 @@ class AsyncMessages:
         self._driver = channel.driver
         self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
         """A handler may be busy from its client's close until after the client has reopened."""
+        self._latest: dict[object, Receipt | None] = {}
+        """The message in the variable of each thread or task that has begun a loop."""
 
     def __aiter__(self) -> AsyncMessages:
+        if len(self._latest) >= LOOPS_MAX:
+            self._latest.clear()
+        self._latest[self._inbox.caller()] = None
         return self
 
     async def __anext__(self) -> AsyncMessage:
@@ -64,7 +73,12 @@ class AsyncMessages:
         if driver.reopenings > self._ends_after:
             raise StopAsyncIteration
         messages: list[AsyncMessage]
+        caller = self._inbox.caller() if self._latest else None
+        previous, reference = self._latest.get(caller), None
         try:
+            if previous is not None and not previous.settled:
+                reference = previous.is_used
+                previous.is_used = partial(is_used_beyond_loop, reference)
             if driver.is_sync:
                 receiver = Receiver(
                     key=sub.name, defaults=sub.defaults, subscription=sub, waits=True
@@ -76,6 +90,11 @@ class AsyncMessages:
             if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None
             raise
+        finally:
+            if previous is not None and reference is not None:
+                previous.is_used = reference
+        if caller in self._latest:
+            self._latest[caller] = messages[0]._lease.receipt
         return messages[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
@@ -91,8 +110,8 @@ class AsyncMessages:
         return await self._inbox.receive(receiver)
 
     async def close(self) -> None:
-        """End the iteration, release prefetched messages and wait for unconfirmed acks. Other
-        received messages stay leased."""
+        """End the iteration, release prefetched messages and wait for unconfirmed acks. Received
+        messages stay leased."""
         self._end()
         await self._wait_for_acks()
 
@@ -136,6 +155,7 @@ class Messages:
         self._impl = impl
 
     def __iter__(self) -> Messages:
+        self._impl.__aiter__()
         return self
 
     _next: Callable[..., Any] = blocking(AsyncMessages.__anext__)
@@ -251,7 +271,7 @@ class AsyncConsumer:
         reaches neither the worker nor another job."""
         worker, limit = asyncio.current_task(), self._limit
         assert worker is not None
-        async for message in self._messages:
+        while (message := await anext(self._messages, None)) is not None:
             message._worker, message._retry_delays = worker, self._retry_delays
             try:
                 job = self._loop.create_task(self._handle(message))
@@ -320,7 +340,9 @@ class AsyncConsumer:
                         self._limit.end(message)
                 if isinstance(caller, asyncio.Task) and caller.cancelling():
                     await asyncio.sleep(0)  # raises a cancellation that is still pending
-                if not message._lease.receipt.settled:
+                if message._refusal is not None:
+                    await message._refuse_as_noted()
+                elif not message._lease.receipt.settled:
                     await message._ack_in_background()
         except asyncio.CancelledError as error:  # perhaps only while the failure was reported
             return error if failure is None else failure
@@ -464,7 +486,7 @@ class Consumer:
 
     def _work(self, messages: Messages, thread: HandlerThread | None) -> None:
         worker = threading.current_thread()
-        for message in messages:
+        while (message := next(messages, None)) is not None:
             message._worker, message._retry_delays = worker, self._retry_delays
             try:
                 self._process(message, thread)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from itertools import islice
 from typing import Any
 
@@ -32,7 +33,7 @@ class Inbox:
         self._loads = loads
         self.channel = channel
         self._message_type = message_type
-        self._caller = channel.caller if message_type is AsyncMessage else current_caller
+        self.caller = channel.caller if message_type is AsyncMessage else current_caller
         self._unacked: dict[Receipt, object] = {}
         """The thread or task that received each unsettled message."""
         self.handling: dict[object, BaseMessage] = {}
@@ -90,9 +91,10 @@ class Inbox:
         messages: list[BaseMessage] = []
         unacked = self._unacked
         try:
-            caller = self._caller()
+            caller = self.caller()
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)
+                lease.receipt.is_used = weakref.ref(message)
                 messages.append(message)
                 unacked[lease.receipt] = caller
             while len(unacked) > UNACKED_MAX:
@@ -107,17 +109,17 @@ class Inbox:
 
     def begin_handler(self, message: BaseMessage) -> object:
         """Give a message to the calling thread or task, and return its key in `handling`."""
-        caller = self._unacked[message._lease.receipt] = self._caller()
+        caller = self._unacked[message._lease.receipt] = self.caller()
         self.handling[caller] = message
         return caller
 
     def handled_message(self) -> BaseMessage | None:
         """The caller's message, if the caller is a handler."""
-        return self.handling.get(self._caller())
+        return self.handling.get(self.caller())
 
     def oldest(self) -> BaseMessage:
         """Return the oldest unsettled message of the calling thread or task, without its body."""
-        receipt = self._oldest_of(self._caller())
+        receipt = self._oldest_of(self.caller())
         if receipt is None:
             raise ValueError("task_done() called too many times")
         delivery = Delivery(receipt.id, receipt.token, 0, b"", (), 0, 0)

@@ -33,6 +33,8 @@ from ..runtime.interrupts import guarded, interrupt_details
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
+from .keeping import RunningBlocks
+from .refusals import Refusal, carry_out, refusal
 from .sharing import join_settlement
 from .signals import is_exit_by_signal
 
@@ -49,11 +51,13 @@ class BaseMessage:
     """The state of a message. Both APIs inherit it, which saves a wrapper object per message."""
 
     __slots__ = (
+        "__weakref__",
         "_body",
         "_channel",
         "_lease",
         "_loads",
         "_nack",
+        "_refusal",
         "_retry_delays",
         "_unacked",
         "_worker",
@@ -82,6 +86,8 @@ class BaseMessage:
         self._retry_delays: Sequence[float] = ()
         self._nack: Literal["stored", "stale", "unconfirmed"] | None = None
         """How the report of a failed block ended."""
+        self._refusal: Refusal | None = None
+        """A call of `nack`, `reject` or `release` that nobody has awaited yet."""
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
@@ -115,6 +121,22 @@ class BaseMessage:
 
     def __repr__(self) -> str:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
+
+    def _is_lease_certain(self) -> bool:
+        """Whether no other worker can have the message now, as far as this client has been told."""
+        lease = self._lease
+        until = max(min(lease.expires_at, lease.certain_until), lease.receipt.extended_until)
+        return self._channel.now() < until
+
+    def _keep(self) -> None:
+        """Have the client extend the lease until the message is settled."""
+        if self._worker is None and not self._lease.receipt.auto_extend:
+            self._channel.driver.state(RunningBlocks).add(self, self._lease)
+
+    async def _refuse_as_noted(self) -> None:
+        if self._refusal is not None:
+            self._lease.receipt.persistent = True  # nobody is left to repeat it
+            await carry_out(self, self._refusal)
 
     def _row(self, verb: int, argument_us: int = 0, reason: str = "") -> Settlement:
         receipt = self._lease.receipt
@@ -252,9 +274,10 @@ class BaseMessage:
 class AsyncMessage(BaseMessage):
     """A message leased from an `AsyncQueue`.
 
-    `async with message` acknowledges it on success. On an exception it is redelivered after a delay
-    of 1 to 60 s; on cancellation it is released. Settling it twice, or after it was redelivered,
-    raises `StaleLease`. An interrupted settlement continues in the background.
+    `async with message` extends its lease while the block runs, and acknowledges it on success. On
+    an exception it is redelivered after a delay of 1 to 60 s; on cancellation it is released.
+    Settling it twice, or after it was redelivered, raises `StaleLease`. An interrupted settlement
+    continues in the background.
 
     ```python
     async with await client.queue("jobs").get() as message:
@@ -279,8 +302,11 @@ class AsyncMessage(BaseMessage):
         or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
         a handler's errors.
         """
+        if self._refusal is not None:
+            await self._refuse_as_noted()
         await (self._settle(ACK) if wait else self._ack_in_background())
 
+    @refusal
     async def nack(self, delay: Duration = 0.0, *, reason: str = "") -> None:
         """Report a failed attempt. The message is redelivered after at least `delay` seconds.
 
@@ -291,10 +317,12 @@ class AsyncMessage(BaseMessage):
             raise TypeError(f"reason must be a string, not {reason!r}")
         await self._settle(NACK, round(delay * 1e6), clip(reason, CAUSE_BYTES_MAX))
 
+    @refusal
     async def release(self) -> None:
         """Return the message to the queue at once, without counting this delivery."""
         await self._settle(RELEASE)
 
+    @refusal
     async def reject(self, reason: str = "") -> None:
         """Move the message to the dead letters, with about the first 1,000 bytes of `reason`."""
         if not isinstance(reason, str):
@@ -307,6 +335,7 @@ class AsyncMessage(BaseMessage):
         await self._settle(EXTEND, round(seconds * 1e6))
 
     async def __aenter__(self) -> AsyncMessage:
+        self._keep()
         return self
 
     async def __aexit__(
@@ -317,7 +346,9 @@ class AsyncMessage(BaseMessage):
     ) -> None:
         if self._lease.receipt.settled:
             return
-        if error is None:
+        if error is None and self._refusal is not None:
+            await self._refuse_as_noted()
+        elif error is None:
             await self._settle(ACK, 0, "", True)
         elif self._is_interrupt(error):
             self._channel.commit(self._release_nowait)
@@ -335,9 +366,10 @@ class AsyncMessage(BaseMessage):
 class Message(BaseMessage):
     """A message leased from a `Queue`.
 
-    `with message` acknowledges it on success. On an exception it is redelivered after a delay
-    of 1 to 60 s; on Ctrl-C it is released. Settling it twice, or after it was redelivered,
-    raises `StaleLease`. An interrupted settlement continues in the background.
+    `with message` extends its lease while the block runs, and acknowledges it on success. On an
+    exception it is redelivered after a delay of 1 to 60 s; on Ctrl-C it is released. Settling it
+    twice, or after it was redelivered, raises `StaleLease`. An interrupted settlement continues in
+    the background.
 
     ```python
     with client.queue("jobs").get() as message:
@@ -365,6 +397,7 @@ class Message(BaseMessage):
 
     @guarded(recover=lambda message: message.__exit__(*interrupt_details()))
     def __enter__(self) -> Message:
+        self._keep()
         return self
 
 

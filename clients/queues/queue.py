@@ -238,7 +238,7 @@ class AsyncQueue(Named):
         return [str(number) for number in ids]
 
     async def get(self, block: bool = True, timeout: Duration | None = None) -> AsyncMessage:
-        """Lease and return the next message. Acknowledge it, or it will be redelivered.
+        """Lease and return the next message. A `with` block extends its lease, and acks it.
 
         Raises `Empty` after `timeout` seconds, or at once if not `block`.
         """
@@ -283,12 +283,12 @@ class AsyncQueue(Named):
         await self._inbox.oldest()._settle(ACK)
 
     def __aiter__(self) -> AsyncMessages:
-        return self._subscribe()
+        return aiter(self.messages())
 
-    def messages(self, *, auto_extend: bool = False) -> AsyncMessages:
+    def messages(self, *, auto_extend: bool = True) -> AsyncMessages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        With `auto_extend`, each lease is renewed until its message is settled.
+        With `auto_extend`, each lease is renewed until its message is settled or dropped.
         """
         return self._subscribe(auto_extend)
 
@@ -590,7 +590,7 @@ class AsyncQueue(Named):
             make_receiver(self.name, self._defaults, count, limit, self._now)
         )
 
-    def _subscribe(self, auto_extend: bool = False) -> AsyncMessages:
+    def _subscribe(self, auto_extend: bool) -> AsyncMessages:
         auto_extend = check_flag("auto_extend", auto_extend)
         return AsyncMessages(self._inbox, Subscription(self.name, self._defaults, auto_extend))
 
@@ -673,7 +673,7 @@ class Queue:
     # Spelled out because their return type differs from the async one.
 
     def get(self, block: bool = True, timeout: Duration | None = None) -> Message:
-        """Lease and return the next message. Acknowledge it, or it will be redelivered.
+        """Lease and return the next message. A `with` block extends its lease, and acks it.
 
         Raises `Empty` after `timeout` seconds, or at once if not `block`.
         """
@@ -691,12 +691,12 @@ class Queue:
         return self._get_many(n, timeout)  # type: ignore[return-value]
 
     def __iter__(self) -> Messages:
-        return Messages(self._impl._subscribe())
+        return iter(self.messages())
 
-    def messages(self, *, auto_extend: bool = False) -> Messages:
+    def messages(self, *, auto_extend: bool = True) -> Messages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        With `auto_extend`, each lease is renewed until its message is settled.
+        With `auto_extend`, each lease is renewed until its message is settled or dropped.
         """
         return Messages(self._impl._subscribe(auto_extend))
 

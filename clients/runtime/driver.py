@@ -333,6 +333,11 @@ class Driver:
         """As `flush_soon`, which also updates the timer. Thread-safe."""
         self._post(self.flush_soon)
 
+    def call_later(self, delay_s: float, step: Callable[[], None]) -> None:
+        """Run `step` on the loop, if the client is connected. Thread-safe."""
+        forks.check()
+        self._post(timers.call_later, self.loop, delay_s, step)
+
     def _post(self, step: Callable[..., None], *args: object) -> None:
         if (loop := self.loop) is not None:
             with contextlib.suppress(RuntimeError):  # the loop has closed

@@ -30,7 +30,7 @@ class Intake:
     def __init__(self, source: Source) -> None:
         self.source = source
         self.is_stopped = False
-        self._messages = source.queue.messages(auto_extend=True)
+        self._messages = source.queue.messages()
         self._received: deque[Job] = deque()
         self._asked_again = threading.Event()
         self._background: dict[Future[None], None] = {}

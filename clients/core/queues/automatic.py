@@ -121,7 +121,7 @@ class AutomaticSettlements:
 
     def take_all(self, queue: QueueState) -> Batch:
         """Hand over a queue's settlements, to go first in a caller's batch. The caller counts it
-        in `automatic_in_flight`, and passes the result to `on_result`."""
+        in `automatic_in_flight`, and passes the answered call to `on_result`."""
         batch = list(queue.automatic.values())
         queue.automatic = {}
         return batch
@@ -144,11 +144,12 @@ class AutomaticSettlements:
         operation = Settle(queue.name, tuple([row for _, row in batch]))
 
         def on_response(call: Call) -> None:
-            self.on_result(queue, batch, call.result)
+            self.on_result(queue, batch, call)
 
         self._registry.send(queue, operation, on_response, now, waits=True)
 
-    def on_result(self, queue: QueueState, batch: Batch, result: Any) -> None:
+    def on_result(self, queue: QueueState, batch: Batch, call: Call) -> None:
+        result: Any = call.result
         queue.automatic_in_flight -= 1
         if queue.releasing and not is_transient(result):
             for _, row in batch:
@@ -162,6 +163,8 @@ class AutomaticSettlements:
                         self._stale[queue] = None
                 elif row.verb == ACK:
                     receipt.acked = True
+                elif row.verb == EXTEND:
+                    receipt.extended_until = call.submitted_at + row.argument_us / 1e6
         elif is_transient(result):
             again = {
                 (row.token, row.verb): (receipt, row)

@@ -1,4 +1,4 @@
-"""Extends message leases: while a consumer works (`auto_extend`), and at a late handover.
+"""Extends message leases: while the program works (`auto_extend`), and at a late handover.
 
 Another client can change a queue's visibility timeout, so it is read before each round of
 extensions. The last known value serves only while that read is overdue.
@@ -56,9 +56,16 @@ class LeaseExtender:
             if left_s < FRESH_FRACTION * full_s:
                 self._renew(receipt, left_s)
         if auto_extend:
-            receipt.auto_extend = True
-            wait_s = left_s / 3 if lease.delivery.begun else min(left_s / 3, FIRST_EXTENSION_S)
-            self._extend_by(receipt, now + wait_s)
+            self.keep(lease, now)
+
+    def keep(self, lease: Lease, now: float) -> None:
+        """Extend a lease until the program settles or drops its message."""
+        receipt, left_s = lease.receipt, lease.expires_at - now
+        if receipt.requested_until != LONG_AGO:
+            left_s = min(left_s, receipt.requested_until - now)
+        receipt.auto_extend = True
+        wait_s = left_s / 3 if lease.delivery.begun else min(left_s / 3, FIRST_EXTENSION_S)
+        self._extend_by(receipt, now + wait_s)
 
     def on_extend(self, receipt: Receipt, seconds: float, now: float) -> None:
         """Note that the program sets the lease's length itself."""
@@ -77,6 +84,8 @@ class LeaseExtender:
             if not self._schedule or self._schedule[0][0] > now:
                 return
             at, _, receipt = heapq.heappop(self._schedule)
+            if receipt.auto_extend and not receipt.is_used():
+                receipt.auto_extend = False
             if receipt.auto_extend and receipt.extend_at == at:
                 self._extend_at(receipt, now + _visibility(receipt.queue) / 3)
                 if receipt.renewing:

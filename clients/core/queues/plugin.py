@@ -46,6 +46,7 @@ from .records import (
     NO_STREAM,
     PLUGIN,
     JoinRequest,
+    KeepRequest,
     PutRequest,
     QueueRequest,
     QueueState,
@@ -122,6 +123,10 @@ class QueueClientPlugin(ClientPlugin):
         if type(request) is StartRequest:
             if request.lease.queue.client == self._registry.core.client:
                 self._receivers.on_started(request.stream, request.lease, now)
+            return
+        if type(request) is KeepRequest:
+            if request.lease.queue.client == self._registry.core.client:
+                self._leases.keep(request.lease, now)
             return
         registry = self._registry
         queue = request.queue = registry.queues.get(request.key) or registry.queue(request.key)

@@ -203,6 +203,8 @@ class Receipt(msgspec.Struct, eq=False):
     - `acked`: an ack that went on in the background succeeded, so a repeated one does too.
     - `persistent`: as for a `SettleRequest`, but for its settlement in a `SettleBatch`.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
+    - `is_used`: returns a false value once the program has dropped the message.
+    - `extended_until`: the lease lasts at least until then, by a confirmed automatic extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
     """
@@ -217,6 +219,8 @@ class Receipt(msgspec.Struct, eq=False):
     extend_at: float = NEVER
     renewing: bool = False
     requested_until: float = LONG_AGO
+    extended_until: float = LONG_AGO
+    is_used: Callable[[], object] = lambda: True
 
     @property
     def is_held(self) -> bool:
@@ -253,7 +257,7 @@ class Lease(msgspec.Struct, eq=False):
         settings = self.queue.settings
         if self.delivery.deliveries > 1 or self.delivery.last:
             return False
-        return settings is not None and settings.max_deliveries > 1  # older nodes omit `last`
+        return settings is not None and settings.max_deliveries > 1
 
 
 def leases_of(
@@ -323,6 +327,12 @@ class StartRequest(QueueRequest, eq=False, kw_only=True):
     """Tells the core that a thread has taken a message from a stream's buffer (`starts.py`)."""
 
     stream: Stream
+    lease: Lease
+
+
+class KeepRequest(QueueRequest, eq=False, kw_only=True):
+    """Has the core extend a lease until its message is settled."""
+
     lease: Lease
 
 

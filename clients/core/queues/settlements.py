@@ -29,7 +29,7 @@ Requests: TypeAlias = list[SettleRequest | SettleBatch]
 STALE = Failure(
     Code.STALE_LEASE,
     "the message was delivered again or removed, so this lease no longer counts. If the work "
-    "takes longer than the visibility timeout, call extend() or consume with auto_extend",
+    "takes longer than the visibility timeout, do it inside `with message`, or call extend()",
 )
 INHERITED = Failure(
     Code.STALE_LEASE,
@@ -174,7 +174,7 @@ class Settlements:
         self._count -= count
         result: Any = call.result
         if automatic:
-            self._automatic.on_result(requests[0].queue, automatic, result)
+            self._automatic.on_result(requests[0].queue, automatic, call)
         if type(result) is not Settled:
             for request in requests:
                 self._fail(request, STALE if is_missing(result) else result)

@@ -157,6 +157,7 @@ def channel_of(user):
         caller=lambda: None,
         submit=submit,
         submit_soon=submit,
+        state=lambda kind: SimpleNamespace(add=lambda message, lease: None),
     )
     channel.driver = channel
     return channel

@@ -1,0 +1,58 @@
+"""Decides which leases the client extends, besides those of a subscription.
+
+A `with` block keeps its message. Telling the core of each block would cost a short job a turn of
+the loop. So a timer tells it of the blocks that are still running a moment later.
+
+A loop keeps its messages until the program drops them. The loop's own variable must not count, or a
+message that the loop has skipped would stay leased until the next one arrives, perhaps for ever.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from ..core.queues.records import KeepRequest, Lease
+from ..runtime.driver import Driver
+from ..runtime.state import ClientState
+
+REPORT_S = 0.25
+TIMER_ERROR_S = 0.005
+"""A loop may run a timer this much too early."""
+
+
+class RunningBlocks(ClientState):
+    """The messages whose `with` blocks have begun since the last report. For any thread."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self.after_fork()
+
+    def after_fork(self) -> None:
+        self._entered: deque[weakref.ref[Any]] = deque()
+        self._report_at = -math.inf
+
+    def add(self, message: object, lease: Lease) -> None:
+        self._entered.append(weakref.ref(message))
+        now = self._driver.now()
+        delay_s = min(REPORT_S, max(0.0, lease.expires_at - now) / 4)
+        if not now < self._report_at <= now + delay_s:
+            self._driver.call_later(delay_s + TIMER_ERROR_S, self._report)
+            self._report_at = now + delay_s
+
+    def _report(self) -> None:
+        for _ in range(len(self._entered)):
+            message = self._entered.popleft()()
+            if message is not None and not message._lease.receipt.settled:
+                lease = message._lease
+                self._driver.submit_quietly(KeepRequest(key=lease.queue.name, lease=lease))
+
+
+def is_used_beyond_loop(reference: Callable[[], object]) -> bool:
+    """Whether more than a loop's variable refers to a message."""
+    message, unshared = reference(), object()
+    return message is not None and sys.getrefcount(message) > sys.getrefcount(unshared) + 1

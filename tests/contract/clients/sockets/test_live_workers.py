@@ -1,0 +1,159 @@
+"""A live worker keeps its message, and acks none that its handler has refused."""
+
+import asyncio
+import inspect
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+
+import coterie
+
+LEASE_S = 1.0
+
+
+@pytest.fixture
+def queue(client, name):
+    queue = client.queue(name, visibility=LEASE_S)
+    queue.put(b"job")
+    return queue
+
+
+def nobody_else_gets_it(queue):
+    with pytest.raises(coterie.Empty):
+        queue.get(timeout=2 * LEASE_S)
+
+
+def test_a_block_keeps_its_message(queue):
+    with queue.get(timeout=5):
+        nobody_else_gets_it(queue)
+    assert queue.stats()["acked"] == 1
+
+
+@pytest.mark.slow
+def test_a_block_that_begins_late_keeps_its_message(queue):
+    message = queue.get_many(5, timeout=5)[0]
+    time.sleep(0.7 * LEASE_S)
+    with message:
+        nobody_else_gets_it(queue)
+
+
+@pytest.mark.slow
+def test_a_loop_keeps_its_message(queue):
+    for message in queue:
+        nobody_else_gets_it(queue)
+        message.ack()
+        break
+
+
+@pytest.mark.slow
+def test_an_async_block_and_an_async_loop_keep_their_messages(cluster, queue):
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = client.queue(queue.name)
+            await jobs.put(b"second job")
+            async with await jobs.get(timeout=5):
+                async for message in jobs:
+                    await asyncio.to_thread(nobody_else_gets_it, queue)
+                    await message.ack()
+                    break
+
+    asyncio.run(main())
+    assert queue.stats()["acked"] == 2
+
+
+@pytest.mark.slow
+def test_a_loop_keeps_a_message_that_it_has_passed_on(queue):
+    def work(message):
+        try:
+            time.sleep(2 * LEASE_S)
+            message.ack()
+        finally:
+            messages.close()
+
+    messages, jobs = queue.messages(), []
+    with ThreadPoolExecutor() as pool:
+        for message in messages:
+            jobs.append(pool.submit(work, message))
+    assert [job.result() for job in jobs] == [None]
+
+
+def test_a_message_that_a_loop_skips_is_delivered_again(queue):
+    messages = queue.messages()
+    give_up = threading.Timer(30, messages.close)
+    give_up.start()
+    for message in messages:
+        if message.deliveries == 2:
+            break
+    give_up.cancel()
+    assert message.deliveries == 2
+
+
+@pytest.mark.slow
+def test_a_message_that_an_async_loop_skips_is_delivered_again(cluster, queue):
+    async def main():
+        async with cluster.async_client() as client, asyncio.timeout(30):
+            async for message in client.queue(queue.name):
+                if message.deliveries == 2:
+                    return message.body
+
+    assert asyncio.run(main()) == b"job"
+
+
+@pytest.mark.slow
+def test_a_dropped_message_is_delivered_again(queue):
+    messages = queue.messages()
+    assert next(messages).deliveries == 1
+    messages.close()
+    assert queue.get(timeout=30).deliveries == 2
+
+
+REFUSALS = {
+    "nack": (lambda message: message.nack(600), "delayed"),
+    "reject": (lambda message: message.reject("no address"), "dead"),
+    "release": (lambda message: message.release(), "ready"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("way", ["handler", "task", "block"])
+@pytest.mark.parametrize("verb", REFUSALS)
+def test_a_refusal_counts_without_await(cluster, name, verb, way):
+    refuse, state = REFUSALS[verb]
+
+    async def main():
+        errors, tasks, handled = [], [], asyncio.Event()
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
+
+        async def handle(message):
+            await queue.pause()
+            call = refuse(message)
+            if way == "task":
+                tasks.append(asyncio.create_task(call))
+            handled.set()
+
+        async with cluster.async_client() as client:
+            queue = client.queue(name)
+            await queue.put(b"job")
+            if way == "block":
+                async with await queue.get() as message:
+                    await handle(message)
+            else:
+                async with queue.consume(handle):
+                    await handled.wait()
+            await asyncio.gather(*tasks)
+            assert not errors
+            return await queue.stats()
+
+    stats = asyncio.run(main())
+    assert (stats["acked"], stats[state]) == (0, 1)
+
+
+def test_the_refusals_are_coroutine_functions():
+    message = mock.create_autospec(coterie.AsyncMessage, instance=True)
+    for verb in REFUSALS:
+        assert inspect.iscoroutinefunction(getattr(coterie.AsyncMessage, verb))
+        asyncio.run(getattr(message, verb)())
+        getattr(message, verb).assert_awaited_once_with()
