@@ -15,7 +15,6 @@ import click
 
 from ...clients.cli.common import standard_input
 from ...clients.cli.values import ShellPath
-from ...clients.config.input_files import UnreadableFile, packing, unpacked
 from ...protocols.records import GroupState
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
@@ -69,8 +68,6 @@ def reading(what: Path) -> Iterator[None]:
         identity.UnreadableIdentity,
     ) as error:
         raise Damaged(f"{what}: {error}") from None
-    except UnreadableFile as error:
-        raise Damaged(f"{what} {error}") from None
     except DamagedBackup as error:
         raise Damaged(f"{what} is damaged: {error}; take another backup") from None
     except DamagedSnapshot as error:
@@ -84,19 +81,18 @@ def reading(what: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def given(file: Path, progress: Progress) -> Iterator[Path]:
-    """Yield `file`, or a plain temporary copy if it is compressed, a pipe, or `-` for stdin."""
+    """Yield `file`, or a temporary copy if it is a pipe, or `-` for stdin."""
+    piped = str(file) == "-"
+    if not piped and file.is_file():
+        yield file
+        return
     with contextlib.ExitStack() as stack:
-        piped = str(file) == "-"
         source = stack.enter_context(
             open(standard_input().fileno() if piped else file, "rb", closefd=not piped)
         )
-        if not piped and file.is_file() and not packing(source.peek(512)):
-            yield file
-            return
         copy = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coterie-"))
-        path, chunks = Path(copy.name), unpacked(source)
-        while copy.tell() < BLOCK_BYTES and (chunk := next(chunks, b"")):
-            copy.write(chunk)
+        path, chunks = Path(copy.name), iter(lambda: source.read(BLOCK_BYTES), b"")
+        copy.write(next(chunks, b""))
         copy.flush()
         # Other input may be endless and fill the disk. Its start is enough to refuse it.
         if is_backup(path) or is_snapshot(path):

@@ -85,7 +85,7 @@ def check(path: Path, progress: Progress = silent) -> str:
     if version is not None and version > VERSION:
         raise UnknownFormat(version_mismatch(path, version, VERSION))
     if size < len(MAGIC) or version is None:
-        raise DamagedBackup("it is not a backup, or is truncated")
+        raise DamagedBackup("it is not a backup, or is truncated or compressed")
     with open(path, "rb") as file:
         digest = _digest(file, size, progress)
         if file.read() != digest:

@@ -286,7 +286,7 @@ def _group_of(path: Path) -> GroupId:
         if section == HEADER:
             return msgspec.msgpack.decode(chunk, type=Header).group
     except Exception as error:  # the unpacker raises many types on invalid input
-        raise DamagedSnapshot("it is not a snapshot or a backup") from error
+        raise DamagedSnapshot("it is not a snapshot or a backup, or is compressed") from error
     raise DamagedSnapshot("it does not begin with its one header")
 
 

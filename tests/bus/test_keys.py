@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import gzip
 import itertools
 import pickle
 from pathlib import Path
@@ -46,9 +45,9 @@ def test_a_file_open_to_others_is_refused(path, mode):
     assert keys.load(path) == NODE
 
 
-def test_a_file_from_windows_or_compressed_is_read(path):
+def test_a_file_from_windows_is_read(path):
     text = path.read_text().replace("\n", "\r\n")
-    for data in text.encode("utf-16"), text.encode("utf-8-sig"), gzip.compress(text.encode()):
+    for data in text.encode("utf-16"), text.encode("utf-8-sig"):
         path.write_bytes(data)
         assert keys.load(path) == NODE
 

@@ -1,11 +1,5 @@
 """The TOML file and `coterie config check`."""
 
-import bz2
-import gzip
-import io
-import lzma
-import zipfile
-
 import pytest
 from click.testing import CliRunner
 
@@ -13,13 +7,6 @@ from coterie.__main__ import cli
 from coterie.nodes.config.configuration import SETTINGS, NodeConfiguration
 
 TEXT = 'name = "a"\npeers = ["a=localhost:9001"]\ndata = "däta"\nheartbeat = "40ms"\n'
-
-
-def zipped(*contents):
-    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
-        for number, content in enumerate(contents):
-            archive.writestr(str(number), content)
-    return buffer.getvalue()
 
 
 @pytest.fixture
@@ -31,10 +18,9 @@ def check(tmp_path):
     return run
 
 
-def test_a_file_is_read_in_any_encoding_and_compressed(tmp_path):
-    forms = [TEXT.replace("\n", "\r\n").encode(e) for e in ("utf-8-sig", "utf-16", "cp1252")]
-    forms += [TEXT.replace("\n", "\r").encode(e) for e in ("utf-16-le", "utf-16-be", "utf-32-le")]
-    forms += [pack(forms[1]) for pack in (gzip.compress, bz2.compress, lzma.compress, zipped)]
+def test_a_file_is_read_as_editors_and_powershell_save_it(tmp_path):
+    forms = [TEXT.replace("\n", "\r\n").encode(e) for e in ("utf-8", "utf-8-sig", "utf-16")]
+    forms.append(f"\ufeff{TEXT}".encode("utf-16-be"))
     for content in forms:
         (tmp_path / "c").write_bytes(content)
         node = NodeConfiguration.from_options({}, config=str(tmp_path / "c"))

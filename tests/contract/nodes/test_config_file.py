@@ -1,9 +1,7 @@
 """The TOML file and `coterie config check`."""
 
 import gzip
-import io
 import json
-import zipfile
 
 import pytest
 from click.testing import CliRunner
@@ -11,13 +9,6 @@ from click.testing import CliRunner
 from coterie.__main__ import cli
 
 TEXT = 'name = "a"\npeers = ["a=localhost:9001"]\ndata = "däta"\nheartbeat = "40ms"\n'
-
-
-def zipped(*contents):
-    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
-        for number, content in enumerate(contents):
-            archive.writestr(str(number), content)
-    return buffer.getvalue()
 
 
 @pytest.fixture
@@ -64,11 +55,12 @@ WRONG = {
     "coterie.toml: name: '': a name is": b'name = ""',
     "combined": b"join = 'localhost:1'\npeers = 'a=localhost:2'",
     "no settings": b"",
-    "truncated": gzip.compress(TEXT.encode())[:-9],
-    "1 MiB": gzip.compress(b"#" * (2 << 20)),
+    "if it is compressed": gzip.compress(TEXT.encode()),
+    "is not UTF-8": TEXT.encode("cp1252"),
+    "save it as UTF-8": "name = 'a'".encode("utf-16-le"),
+    "1 MiB": b"#" * (2 << 20),
     "Markdown": b"```toml\nname = 'a'\n```",
     "more than 100 URLs": b'store = "redis' + b"://" * 10_000 + b'"',
-    "2 files": zipped("", ""),
     "line 3 (peers): write a list": b"peers = [\n'a=localhost:1'\n'b=localhost:2']",
     "dotted key of more than 16 parts at line 2": b"# a.b\n" + b"a." * 100_000 + b"a = 1",
     "dotted key of more than 16 parts at line 1": b"[" + b'"a" . ' * 50_000 + b"a]",

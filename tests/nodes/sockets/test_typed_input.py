@@ -8,7 +8,6 @@ import uuid
 import pytest
 
 from coterie.clients.cli import common
-from coterie.clients.config.input_files import read_text
 from coterie.clients.config.parsing import CAPITAL_M
 
 from support.processes import coterie
@@ -42,9 +41,3 @@ def test_a_command_warns_of_a_capital_m_in_one_line(cluster, queue, tmp_path):
     assert queue.stats()["delayed"] == 1
 
 
-def test_a_guessed_code_page_warns_if_a_value_depends_on_it(tmp_path, recwarn):
-    (path := tmp_path / "coterie.toml").write_text('name = "a" # für uns', "cp1252")
-    assert "für" in read_text(path) and not recwarn
-    path.write_text('data = "/srv/büro"', "cp1252")
-    with pytest.warns(RuntimeWarning, match="save it as UTF-8"):
-        assert "büro" in read_text(path)

@@ -76,15 +76,15 @@ def test_input_that_is_no_backup_is_not_copied_whole(run, command, pack, tmp_pat
     assert code == 65 and read < 1 << 20 and "it is not a" in capsys.readouterr().err
 
 
-def test_a_compressed_backup_is_read_and_a_converted_one_is_refused(
+def test_a_piped_backup_is_read_and_a_converted_one_is_refused(
     run, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert run("snapshot", "save", "~/backup")[0] == 0
     saved = (tmp_path / "backup").read_bytes()
     packed = gzip.compress(saved, 1)
-    assert run("snapshot", "verify", "-", stdin=packed)[0] == 0
-    for content, cause in ((packed[:-9], "truncated"), (saved.replace(b"\n", b"\r\n"), "as text")):
+    assert run("snapshot", "verify", "-", stdin=saved)[0] == 0
+    for content, cause in ((packed, "compressed"), (saved.replace(b"\n", b"\r\n"), "as text")):
         assert run("snapshot", "verify", "-", stdin=content)[0] == 65
         assert cause in capsys.readouterr().err
 
