@@ -39,5 +39,3 @@ def test_a_command_warns_of_a_capital_m_in_one_line(cluster, queue, tmp_path):
     done = coterie("queue", "put", queue.name, "job", *options, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, f"warning: {CAPITAL_M}\n")
     assert queue.stats()["delayed"] == 1
-
-

@@ -76,9 +76,7 @@ def test_input_that_is_no_backup_is_not_copied_whole(run, command, pack, tmp_pat
     assert code == 65 and read < 1 << 20 and "it is not a" in capsys.readouterr().err
 
 
-def test_a_piped_backup_is_read_and_a_converted_one_is_refused(
-    run, tmp_path, monkeypatch, capsys
-):
+def test_a_piped_backup_is_read_and_a_converted_one_is_refused(run, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert run("snapshot", "save", "~/backup")[0] == 0
     saved = (tmp_path / "backup").read_bytes()
