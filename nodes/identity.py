@@ -19,6 +19,7 @@ import msgspec
 
 from ..protocols.errors import Code
 from ..protocols.records import Identity
+from ..protocols.versions import OLDEST
 from .files import replace_file, version_mismatch
 from .system import monotonic_s, tool_output
 
@@ -29,6 +30,9 @@ DRIFT_S = 1.0
 """Without a boot id, a larger step of the wall clock counts as a reboot."""
 
 FILE, BOOT = "node.json", "boot"
+CHECKED_FOR = "checked_for_cluster_version"
+"""The key that says that the directory is at this cluster version, or may rise to it."""
+
 ASIDE = ".aside"
 RESTORING = "restoring"
 """Marks a directory whose restore has not finished."""
@@ -85,6 +89,12 @@ def read(directory: Path) -> Identity:
         ) from error
 
 
+def is_checked(directory: Path) -> bool:
+    """Whether the directory may run at `OLDEST`. Call it after `read` has accepted the file."""
+    content = json.loads((directory / FILE).read_text(encoding="utf-8"))
+    return bool(content.get(CHECKED_FOR) == OLDEST)
+
+
 def save(directory: Path, identity: Identity) -> None:
     """Write `node.json`."""
     content = {
@@ -92,6 +102,7 @@ def save(directory: Path, identity: Identity) -> None:
         "cluster": f"{identity.cluster:016x}",
         "node": identity.node,
         "incarnation": identity.incarnation,
+        CHECKED_FOR: OLDEST,
     }
     replace_file(directory / FILE, json.dumps(content))
 

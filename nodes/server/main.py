@@ -17,6 +17,7 @@ from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
 from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
+from ..storage.migration.confirmation import UpgradeUnconfirmed
 from ..storage.wal import CorruptLog, ForeignLog
 from ..system import use_one_heap, use_small_stacks
 from .bootstrap_files import SecondCluster
@@ -80,7 +81,13 @@ def run(configuration: NodeConfiguration) -> int:
         code, reason = EXIT_DATA, str(error)
     except DiskError as error:
         code, reason = EXIT_DISK, str(error)
-    except (BadPlugin, BrokenDistribution, SecondCluster, UnsupportedVersion) as error:
+    except (
+        BadPlugin,
+        BrokenDistribution,
+        SecondCluster,
+        UnsupportedVersion,
+        UpgradeUnconfirmed,
+    ) as error:
         code, reason = EXIT_REFUSED, str(error)
     except PermissionError as error:
         text = "give this user access to the directory, or choose another with --data"

@@ -20,6 +20,7 @@ from ..monitoring import logs
 from .bodies import BodyStore
 from .disk import DiskError, FileDisk, disk_error
 from .log import Log
+from .migration.confirmation import check_directory
 from .progress import Progress, silent
 from .snapshots import SnapshotStore
 
@@ -46,15 +47,17 @@ class Storage(NamedTuple):
 def open_storage(configuration: NodeConfiguration, progress: Progress = silent) -> Storage:
     """Open or make the data directory. Raises `DirectoryInUse`, `ForeignDirectory`,
     `UnreadableIdentity`, `CorruptLog` (a `CorruptSnapshot` too), `ForeignLog`, `DiskFailed`,
-    `DiskFull`, `PermissionError`."""
+    `DiskFull`, `PermissionError`, `UpgradeUnconfirmed`."""
+    directory = configuration.data_dir
     try:
-        return _open_storage(configuration, configuration.data_dir, progress)
+        check_directory(directory, configuration.name, confirmed=configuration.finishes_upgrades)
+        return _open_storage(configuration, directory, progress)
     except PermissionError:
         raise
     except OSError as error:
         if error.errno in NO_ACCESS:
             raise PermissionError(*error.args[:2], error.filename) from error
-        raise disk_error(f"opening {configuration.data_dir}", error) from error
+        raise disk_error(f"opening {directory}", error) from error
 
 
 def _open_storage(configuration: NodeConfiguration, directory: Path, progress: Progress) -> Storage:

@@ -6,17 +6,13 @@ It also verifies the body files, which a node does only when it reads them.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
-
-import msgspec
 
 from ...protocols.plugin import CONTROL
 from ...protocols.plugin_hosting.replica_plugins import plugins_of
 from ...protocols.raft.settings import Settings
-from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupState
+from ...protocols.records import GroupId, GroupState
 from ...protocols.replica.body_files import BodyFile
 from ...protocols.replica.migrations import UnsupportedVersion
 from ...protocols.replica.replica import Replica
@@ -27,10 +23,11 @@ from ..plugins import installed, uses_external_store
 from .data_directory import BODIES
 from .log import Log
 from .progress import Progress, silent
+from .read_only import ReadOnlyDisk, latest_configuration
 from .restore import PluginsDiffer
 from .saved_bodies import path_of, read_blocks, replay
-from .snapshots import SnapshotStore, file_name
-from .verify import LOG, SNAPSHOTS, read_lock, verify_snapshot
+from .snapshots import SnapshotStore
+from .verify import LOG, SNAPSHOTS, read_lock
 
 
 class LogLost(Exception):
@@ -63,34 +60,6 @@ class DirectoryReport(NamedTuple):
     body_bytes: int = 0
 
 
-class ReadOnlyDisk:
-    """A `Disk` that discards every change."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-
-    def names(self) -> list[str]:
-        return sorted(os.listdir(self._directory)) if self._directory.exists() else []
-
-    def read(self, name: str) -> bytes:
-        return (self._directory / name).read_bytes()
-
-    def read_at(self, name: str, offset: int, size: int) -> bytes:
-        with open(self._directory / name, "rb") as file:
-            return os.pread(file.fileno(), size, offset)
-
-    def has_room(self, size: int) -> bool:
-        return True
-
-    def reserved_bytes(self) -> int:
-        return 0
-
-    def _discard(self, *arguments: object, **named: object) -> None:
-        pass
-
-    create = write = append = sync = refresh = rename = remove = _discard
-
-
 def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
     """Raises what `open_storage` raises, and `InUse`, `LogLost`, `DamagedSnapshot`,
     `DamagedBodies`, `PluginsDiffer`."""
@@ -103,7 +72,7 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
             raise LogLost("its log is empty; the node would rejoin as a learner and be refilled")
         snapshots = SnapshotStore(ReadOnlyDisk(directory / SNAPSHOTS))
         snapshots.clean({g: state.snapshot for g, state in recovered.items() if state.snapshot})
-        configuration = _configuration(directory, recovered)
+        configuration = latest_configuration(directory, recovered)
         plugins = installed(external=bool(configuration and uses_external_store(configuration)))
         if configuration is not None:
             if us.cluster not in (0, configuration.cluster):
@@ -168,15 +137,3 @@ def _verify_bodies(
         advance(file.size)
     if problems:
         raise DamagedBodies(problems, len(needed))
-
-
-def _configuration(
-    directory: Path, recovered: Mapping[GroupId, GroupState]
-) -> Configuration | None:
-    """The latest configuration of group 0."""
-    state = recovered.get(CONTROL) or GroupState()
-    payload = next((e.payload for e in reversed(state.entries) if e.kind == CONFIGURATION), b"")
-    if not payload and state.snapshot is not None:
-        file = directory / SNAPSHOTS / file_name(CONTROL, state.snapshot)
-        payload = verify_snapshot(file).header.configuration
-    return msgspec.msgpack.decode(payload, type=Configuration) if payload else None

@@ -42,7 +42,11 @@ LOG, SNAPSHOTS, LOCK = "log", "snapshots", "lock"
 
 
 class InUse(Exception):
-    """A node has the log open."""
+    """A node has the log open. `pid` is its id, 0 if it is not known."""
+
+    def __init__(self, log: Path, pid: int) -> None:
+        super().__init__(f"{log} is in use by process {pid or '?'}: stop that node, or use a copy")
+        self.pid = pid
 
 
 class NoSuchLog(Exception):
@@ -257,9 +261,8 @@ def read_lock(log: Path) -> Iterator[None]:
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        holder = os.pread(lock, 32, 0).decode(errors="replace").strip()
-        text = f"{log} is in use by process {holder or '?'}: stop that node, or use a copy"
-        raise InUse(text) from None
+        holder = os.pread(lock, 32, 0).strip()
+        raise InUse(log, int(holder) if holder.isdigit() else 0) from None
     else:
         yield
     finally:

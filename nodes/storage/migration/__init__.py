@@ -1,0 +1,1 @@
+"""Code that only opens what earlier releases stored."""
