@@ -14,6 +14,9 @@ from ...protocols.replica.body_files import FileName, FileTask, ReadFile, ReadRa
 from .disk import Disk, DiskFull, disk_error
 from .room import require_room
 
+BODIES = "bodies"
+"""The name of this directory, within the data directory."""
+
 _SUFFIX, _UNFINISHED = ".bodies", "bodies.unfinished"
 
 PAGE_BYTES = 4096

@@ -17,14 +17,14 @@ from ...protocols.replica.body_files import FileName
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..monitoring import logs
-from .bodies import BodyStore
+from .bodies import BODIES, BodyStore
 from .disk import DiskError, FileDisk, disk_error
 from .log import Log
 from .migration.confirmation import check_directory
 from .progress import Progress, silent
 from .snapshots import SnapshotStore
 
-LOG, SNAPSHOTS, BODIES = "log", "snapshots", "bodies"
+LOG, SNAPSHOTS = "log", "snapshots"
 
 
 NO_ACCESS = (errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST, errno.EISDIR)

@@ -20,7 +20,7 @@ from ...protocols.versions import check_support, is_removable
 from .. import identity
 from ..engine.assembly import assemble, versions_of
 from ..plugins import installed, uses_external_store
-from .data_directory import BODIES
+from .bodies import BODIES
 from .log import Log
 from .progress import Progress, silent
 from .read_only import ReadOnlyDisk, latest_configuration

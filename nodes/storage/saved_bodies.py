@@ -16,8 +16,7 @@ from ...protocols.records import Entry, GroupId
 from ...protocols.replica.body_files import BackupPiece, Blocks, BodyFile, FileName
 from ...protocols.replica.replica import Replica
 from .backup import DamagedBackup
-from .bodies import BodyStore, file_name
-from .data_directory import BODIES
+from .bodies import BODIES, BodyStore, file_name
 from .disk import FileDisk
 
 

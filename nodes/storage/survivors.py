@@ -16,7 +16,7 @@ import msgspec
 from ...protocols.records import CONFIGURATION, Configuration, Entry, GroupId, Identity, Snapshot
 from ...protocols.replica.snapshot import DamagedSnapshot
 from .. import identity
-from .data_directory import BODIES
+from .bodies import BODIES
 from .replay import Replay
 from .segments import segment_name, segment_number
 from .snapshots import file_name, parse_name

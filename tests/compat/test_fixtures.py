@@ -86,6 +86,7 @@ def present_surface(tmp_path_factory):
 def today(release, tmp_path):
     installation = Installation(tmp_path / "today")
     installation.rewind_clock(release)
+    installation.env["COTERIE_FINISH_UPGRADE"] = "yes"
     return installation
 
 

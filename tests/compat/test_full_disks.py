@@ -16,7 +16,7 @@ from support import full_disks
 from support.full_disks import BACKLOG, CONSUMED, KEPT, LATE, WAIT_S
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import FIXTURES, FULL_DISKS_SINCE, RELEASES, Installation
+from support.releases import FIXTURES, FULL_DISKS_SINCE, PREVIOUS, RELEASES, Installation
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +46,7 @@ def nodes(tmp_path):
 @pytest.fixture
 def today(release, tmp_path):
     installation = Installation(tmp_path / "today")
-    installation.env |= full_disks.SETTINGS
+    installation.env |= full_disks.SETTINGS | {"COTERIE_FINISH_UPGRADE": "yes"}
     installation.rewind_clock(release)
     return installation
 
@@ -85,6 +85,22 @@ def test_a_node_that_was_stopped_while_full_heals_on_a_roomy_disk(release, today
     nodes.kill(1)  # so that every commit needs the node that was full
     with coterie.Client(nodes.endpoints, timeout=WAIT_S) as client:
         check_queues(client, slice(CONSUMED.stop, None))
+
+
+@pytest.mark.parametrize("release", ["c851c739", "635a6bf4"])
+def test_a_cluster_rises_while_a_disk_is_still_full(release, today, nodes):
+    with full_disks.SmallDisk(nodes.directory / f"node{FULL}") as disk:
+        extract(release, "full_disk", nodes.directory)
+        disk.fill()
+        for n in range(3):
+            nodes.start(n, today)
+        with coterie.Client(nodes.endpoints, timeout=WAIT_S) as client:
+            until(lambda: disk.keep_full(nodes, FULL), "the full node runs", WAIT_S)
+            full_disks.consume(client, BACKLOG, slice(CONSUMED.stop, 300))
+            disk.remove_filler()
+            wait_until_healed(nodes)
+            nodes.kill(1)  # so that every commit needs the node that was full
+            check_queues(client, slice(300, None))
 
 
 @pytest.mark.parametrize("release", ["c851c739"])  # no other release purges on a full disk
@@ -185,6 +201,7 @@ class Load(threading.Thread):
             self._receive()
 
 
+@pytest.mark.parametrize("release", [PREVIOUS])
 @pytest.mark.parametrize("order", [(0, 1, 2), (1, 2, 0)], ids=["full first", "full last"])
 def test_rolling_upgrade_goes_on_while_a_disk_is_full(release, old_source, order, tmp_path):
     old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")

@@ -1,9 +1,7 @@
-"""A released cluster with keys is upgraded, goes back and is upgraded again, all under load.
-One with a shared key then gets a key per node."""
+"""A cluster of the latest release is upgraded, goes back and is upgraded again, all under load."""
 
 import contextlib
 import json
-import shutil
 
 import pytest
 
@@ -14,24 +12,17 @@ from support import mixed_backlog
 from support.mixed_nodes import Nodes
 from support.ports import free_base
 from support.processes import coterie, until
-from support.releases import (
-    NODE_KEYS_SINCE,
-    PROGRAMS,
-    RELEASES,
-    USER_UPDATES_SINCE,
-    Installation,
-    finish,
-)
+from support.releases import PREVIOUS, PROGRAMS, RELEASES, Installation, finish
 
 pytestmark = pytest.mark.slow
 
-GOING_BACK_SINCE = 4
 WAIT_S = 120
+LOADS = ("first", "second")
 RULES = [f"--allow={kind}:*:write" for kind in ("lock", "queue", "cache", "tallies")]
 
 
 class Site:
-    """Three nodes, their operator, and an application of each release."""
+    """Three nodes, their operator, and two applications of the release."""
 
     def __init__(self, directory, release, old_source, stack):
         self.version = RELEASES[release]
@@ -53,10 +44,10 @@ class Site:
     def start_load(self):
         key, endpoints = self.directory / "app.key", ",".join(self.nodes.endpoints)
         self.old.run("-m", "coterie", "user", "add", "app", "--out", key, *RULES)
-        for name, installation in (("old", self.old), ("new", self.new)):
+        for name in LOADS:
             with pytest.MonkeyPatch.context() as patch:
-                patch.setitem(installation.env, "COTERIE_KEYS", str(key))
-                load = installation.start(PROGRAMS / "load.py", name, endpoints)
+                patch.setitem(self.old.env, "COTERIE_KEYS", str(key))
+                load = self.old.start(PROGRAMS / "load.py", name, endpoints)
             self._stack.callback(load.kill)
             self.loads.append(load)
 
@@ -64,7 +55,7 @@ class Site:
         """Wait until the cluster is whole, and each application has completed another round."""
         self.command("member", "wait", "--timeout", WAIT_S)
         with Client(self.nodes.endpoints, keys=self.nodes.keys, timeout=60) as client:
-            caches = [client.cache(name) for name in ("old", "new")]
+            caches = [client.cache(name) for name in LOADS]
             before = [cache.get("rounds") for cache in caches]
 
             def went_on():
@@ -88,7 +79,7 @@ def site(release, old_source, tmp_path):
         yield Site(tmp_path, release, old_source, stack)
 
 
-@pytest.mark.parametrize("release", [one for one in RELEASES if RELEASES[one] >= GOING_BACK_SINCE])
+@pytest.mark.parametrize("release", [PREVIOUS])
 def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, tmp_path):
     old, new, nodes = site.old, site.new, site.nodes
     for n in (2, 1, 0):
@@ -99,24 +90,17 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, 
     assert "no upgrade to finish" in site.command("upgrade", "finish")
 
     site.roll(new, (0, 1))
-    raises_version = site.version < CLUSTER_VERSION
-    if raises_version:
-        assert "waits for an upgrade of node2" in site.command("upgrade", "finish", code=1)
+    assert "waits for an upgrade of node2" in site.command("upgrade", "finish", code=1)
     nodes.wipe(2)  # so that the new release writes every file of one directory
     site.roll(new, (2,))
-    assert ("run 'coterie upgrade finish'" in site.command("status")) == raises_version
-    new.application("write", nodes.endpoints, release)
+    assert "run 'coterie upgrade finish'" in site.command("status")
+    old.application("write", nodes.endpoints, release)
     mixed_backlog.wait_until_on_disk(*tmp_path.glob("node?"))
     site.command("user", "add", "backup", "--allow=backup:*:read", "--out", "backup.key")
     site.command("snapshot", "save", "backup", keys="backup.key")
-    rotate = ("user", "rotate", "backup", "--token")
-    if site.version < USER_UPDATES_SINCE:
-        assert "needs cluster version 5" in site.command(*rotate, code=1)
-    else:
-        site.command(*rotate)
+    site.command("user", "rotate", "backup", "--token")
     nodes.stop(2)
-    if raises_version:
-        assert "no response from node2" in site.command("upgrade", "finish", code=75)
+    assert "no response from node2" in site.command("upgrade", "finish", code=75)
 
     site.roll(old, (2, 1, 0))
     old.application("check", nodes.endpoints, release)
@@ -131,20 +115,4 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, 
     assert nodes.cluster_versions() == {CLUSTER_VERSION}
     assert "upgrade finish" not in site.command("status")
 
-    if site.version < NODE_KEYS_SINCE:
-        move_to_node_keys(site, tmp_path)
     assert all(int(finish(load)) > 0 for load in site.loads)
-
-
-def move_to_node_keys(site, tmp_path):
-    shared = shutil.copy(tmp_path / "cluster" / "node0" / "node.key", tmp_path / "shared.key")
-    for n in range(3):
-        site.command("user", "ls", keys=shared)
-        added = coterie("keys", "add", f"node{n}", "cluster", cwd=tmp_path)
-        shown = added.stdout[:8]
-        assert added.returncode == 0, added.stderr
-        until(lambda shown=shown: shown in site.command("status"), "the reload", WAIT_S)
-        site.await_load()
-    until(lambda: "still opens" not in site.command("status"), "all keys are listed", WAIT_S)
-    assert "needs its own" in site.command("user", "ls", keys=shared, code=77)
-    site.await_load()

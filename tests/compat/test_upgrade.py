@@ -1,18 +1,14 @@
-"""Each release, taken from git history, runs together with today's."""
+"""The latest release, taken from git history, runs together with today's code."""
 
 import contextlib
 import re
 import shutil
 import signal
-import subprocess
 from collections import defaultdict
-from functools import partial
 
 import pytest
-from celery import Celery
 
 import coterie
-from coterie.clients.contrib.celery.cluster import cluster_at
 from coterie.nodes.admin.status import collect, rows, summary
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -21,12 +17,11 @@ from support.clusters import new_cluster
 from support.http_client import http_request
 from support.mixed_nodes import Nodes
 from support.ports import free_base
-from support.processes import coterie as command
 from support.processes import until
 from support.redis_server import NEEDED, redis_server
 from support.releases import (
-    BODY_FILES_SINCE,
     FIXTURES,
+    PREVIOUS,
     PROGRAMS,
     README_OUTPUT,
     RELEASES,
@@ -34,16 +29,12 @@ from support.releases import (
     finish,
     readme_example,
 )
-from support.results import result_after_reads
 
 pytestmark = pytest.mark.slow
 
 RECORD_DIGESTS = """
 from coterie.bus.codec import Codec
-try:
-    from coterie.protocols.replica import Replica  # up to 0.6
-except ImportError:
-    from coterie.protocols.replica.replica import Replica
+from coterie.protocols.replica.replica import Replica
 Replica.size = lambda self, **_: 0  # do not compare less often as the state grows
 def encode_peer(self, *arguments, encode=Codec.encode_peer):
     for m in arguments[-1]:
@@ -55,7 +46,7 @@ Codec.encode_peer = encode_peer
 """
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=[PREVIOUS])
 def release(request):
     return request.param
 
@@ -72,92 +63,21 @@ def new(old_source, tmp_path):
     return Installation(tmp_path / "new", plugins=old_source)
 
 
-def use_body_files(release, *installations):
-    """If the release has body files, make the nodes keep the application's backlog in them."""
-    if RELEASES[release] >= BODY_FILES_SINCE:
-        for installation in installations:
-            installation.env |= mixed_backlog.SMALL_MEMORY
+def use_body_files(*installations):
+    """Make the nodes keep the application's backlog in body files."""
+    for installation in installations:
+        installation.env |= mixed_backlog.SMALL_MEMORY
 
 
-def wait_for_body_files(release, *directories):
-    if RELEASES[release] >= BODY_FILES_SINCE:
-        mixed_backlog.wait_until_on_disk(*directories)
-
-
-@pytest.mark.usefixtures("old_source")
-@pytest.mark.parametrize(("client", "server"), [("old", "new"), ("new", "old")])
-def test_client_and_plugins_work_across_versions(client, server, release, request, tmp_path):
+@pytest.mark.parametrize("creator", ["old", "new"])
+def test_released_programs_work_on_a_new_node(creator, old, new, release, tmp_path):
+    """A cluster that the release created stays at its version."""
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        nodes.start(0, request.getfixturevalue(server))
+        nodes.start(0, {"old": old, "new": new}[creator])
+        until(nodes.are_healthy, "bootstrap", 60)
+        nodes.start(0, new)
         for step in ("write", "check"):
-            request.getfixturevalue(client).application(step, nodes.endpoints, release)
-
-
-@pytest.mark.parametrize("release", ["b7ca848", "95bde2d"], indirect=True)
-def test_an_old_node_lists_by_prefix_and_the_newer_cache_calls_are_unsupported(old, tmp_path):
-    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        nodes.start(0, old)
-        with coterie.Client(nodes.endpoints, timeout=60) as client:
-            for cache in (client.cache("c"), client.cache("c", near=10)):
-                cache.set_many(dict.fromkeys(("a", "b", "b1", "c"), b""))
-                assert sorted(cache.keys("b")) == ["b", "b1"] and cache.delete_prefix("b") == 2
-                with pytest.raises(coterie.Unsupported, match="cluster version 3"):
-                    cache.ttl("a")
-                with pytest.raises(coterie.Unsupported, match="cluster version 3"):
-                    cache.replace("a", b"new")
-                assert dict(cache) == {"a": b"", "c": b""}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["9fbc5f7"], indirect=True)
-def test_an_old_node_refuses_to_delete_dead_letters(old, tmp_path):
-    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        nodes.start(0, old)
-        with coterie.Client(nodes.endpoints, timeout=60) as client:
-            jobs = client.queue("jobs")
-            jobs.put(b"good")
-            jobs.configure(**jobs.stats()["settings"])
-            for call in (
-                lambda: jobs.purge(dead=True),
-                lambda: jobs.configure(dead_retention=5),
-                lambda: client.queue("new", dead_retention=5).put(b"x"),
-                lambda: client.queue("new", dead_retention=5).get(timeout=5),
-            ):
-                with pytest.raises(coterie.Unsupported, match="cluster version 4"):
-                    call()
-            assert jobs.qsize() == 1
-
-
-@pytest.mark.parametrize("release", ["9fbc5f7"], indirect=True)
-def test_celery_polls_for_results_on_a_cluster_without_topics(old, tmp_path, caplog):
-    caplog.set_level("INFO", "coterie.celery")
-    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        nodes.start(0, old)
-        url = nodes.endpoints[0].replace("tcp", "coterie")
-        with cluster_at(url).client:
-            assert result_after_reads(Celery(backend=url, set_as_current=False), 3) == "SUCCESS"
-            until(lambda: "cluster version 4" in caplog.text, "the refusal is logged")
-
-
-@pytest.mark.parametrize("release", ["b7ca848", "95bde2d", "9fbc5f7"], indirect=True)
-def test_topics_come_with_the_end_of_the_upgrade(old, new, tmp_path):
-    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
-        for n in (2, 1, 0):
-            nodes.start(n, old)
-        with coterie.Client(nodes.endpoints, timeout=60) as client:
-            topics = [client.topic(f"t{n}") for n in range(6)]  # at old and at new leaders
-            for n in range(3):
-                until(nodes.replicated, f"the nodes before node{n}'s upgrade", 60)
-                for call in (topics[0].subscribe, *(partial(t.publish, b"") for t in topics)):
-                    with pytest.raises(coterie.Unsupported, match="cluster version 4"):
-                        call()
-                nodes.start(n, new)
-            until(nodes.replicated, "the last node", 60)
-            nodes.finish_upgrade()
-            for topic in topics:
-                with topic.subscribe() as messages:
-                    until(partial(topic.publish, b"hello"), "a subscriber")
-                    assert messages.get(timeout=30).body == b"hello"
+            old.application(step, nodes.endpoints, release)
 
 
 def test_a_released_backlog_opens_whole_and_moves_to_disk(old, new, tmp_path):
@@ -185,48 +105,11 @@ def digests(installation):
     return found
 
 
-@pytest.mark.parametrize("release", ["cb93b509"], indirect=True)
-def test_causes_come_with_the_end_of_the_upgrade(old, new, tmp_path):
-    def fail(queue):
-        queue.put_many([b"nacked", b"expired"])
-        queue.get().nack(reason="KeyError: x")
-        queue.get().extend(0.01)
-        queue.join()
-
-    for installation in (old, new):
-        installation.configure_raft(digest_operations=2, snapshot_operations=5)
-        installation.customize(RECORD_DIGESTS)
-    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
-        for n, installation in enumerate((old, new, new)):
-            nodes.start(n, installation)
-        until(nodes.replicated, "the mixed cluster", 60)
-        with coterie.Client(nodes.endpoints, timeout=60) as client:
-            queues = [client.queue(f"q{n}", max_deliveries=1) for n in range(8)]
-            for queue in queues:  # at old and at new leaders
-                fail(queue)
-                assert [letter.failure for letter in queue.dead_letters()] == [None, None]
-                for call in (queue.retrying, queue.dead_causes, partial(queue.discard, ["1"])):
-                    with pytest.raises(coterie.Unsupported, match="cluster version 6"):
-                        call()
-            for n, installation in ((1, old), (1, new), (0, new)):
-                nodes.start(n, installation)
-                until(nodes.replicated, f"node{n}", 60)
-            nodes.finish_upgrade()
-            for queue in queues:
-                fail(queue)
-                assert queue.dead_causes() == {"KeyError": 1, "lease expired": 1, "other": 2}
-                assert queue.discard([letter.id for letter in queue.dead_letters()]) == 4
-    before, after = digests(old), digests(new)
-    assert before.keys() & after.keys()
-    assert all(len(found | before[key]) == 1 for key, found in after.items())
-
-
 def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
     old, release, old_source, tmp_path
 ):
     upgrades = [Installation(tmp_path / f"new{n}", plugins=old_source) for n in range(3)]
-    raises_version = RELEASES[release] < CLUSTER_VERSION
-    use_body_files(release, old, *upgrades)
+    use_body_files(old, *upgrades)
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
         installation.customize(RECORD_DIGESTS)
@@ -235,10 +118,10 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         for n in (2, 1, 0):
             nodes.start(n, old)
         old.application("write", nodes.endpoints, release)
-        wait_for_body_files(release, *tmp_path.glob("node?"))
+        mixed_backlog.wait_until_on_disk(*tmp_path.glob("node?"))
         loads = []
-        for name, client in (("old", old), ("new", upgrades[0])):
-            loads.append(client.start(PROGRAMS / "load.py", name, ",".join(nodes.endpoints)))
+        for name in ("first", "second"):
+            loads.append(old.start(PROGRAMS / "load.py", name, ",".join(nodes.endpoints)))
             stack.callback(loads[-1].kill)
         for n, new in enumerate(upgrades):
             other = old if n < 2 else upgrades[0]
@@ -256,8 +139,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             until(lambda: nodes.cluster_versions() == {RELEASES[release]}, "the old version")
             if n == 1:
                 line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
-                if raises_version:
-                    until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
+                until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
                 releases = [row[-1] for row in rows(collect(nodes.endpoints))]
                 assert releases == [coterie.__version__] * 2 + [old.version]
                 assert old.version != coterie.__version__
@@ -271,31 +153,17 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         example = readme_example(nodes.endpoints[0])
         assert re.fullmatch(README_OUTPUT, upgrades[0].run("-c", example))
         nodes.check()
-        if raises_version:
-            too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
-            codes = [76]
-            if release == "b7ca848":  # It decodes its snapshots before it reads any version.
-                too_old, codes = f"{too_old}|its contents make no sense here", [76, 65]
-            assert re.search(too_old, nodes.refusal(2, old, codes))
-            shutil.rmtree(tmp_path / "node2")
-            assert re.search(too_old, nodes.refusal(2, old))
+        too_old = f"data is at version {CLUSTER_VERSION}"
+        assert too_old in nodes.refusal(2, old)
+        shutil.rmtree(tmp_path / "node2")
+        assert too_old in nodes.refusal(2, old)
     released = digests(old)
     for new in upgrades:
         for position, found in digests(new).items():
             assert len(found | released[position]) == 1, position
 
 
-def stop_or_kill(process):
-    """Before Python 3.12, a node of 95bde2d can hang after its handover, as it closes its store."""
-    process.terminate()
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        assert process.wait(20) == 0
-    process.kill()
-    process.communicate()
-
-
 @NEEDED
-@pytest.mark.parametrize("release", [one for one in RELEASES if one != "b7ca848"], indirect=True)
 def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:
@@ -312,8 +180,6 @@ def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
             cache, near = writer.cache("mixed"), reader.cache("mixed", near=100)
             writer.cache("brief").set_many(dict.fromkeys(keys, b""), ttl=0.5)
             for step, (n, version) in enumerate([(0, new), (1, new), (0, old), (2, new), (0, new)]):
-                if release == "95bde2d" and version is new:
-                    stop_or_kill(nodes.processes.pop(n))
                 nodes.start(n, version)
                 until(nodes.replicated, f"node{n}", 60)
                 assert cache.clear() == (len(keys) if step else 0) and not near.get_many(keys)
@@ -346,7 +212,6 @@ with coterie.Client(sys.argv[1], timeout=30) as c:
 """
 
 
-@pytest.mark.parametrize("release", ["b7ca848"], indirect=True)
 def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, old_source, tmp_path):
     newer = with_tallies_2(Installation(tmp_path / "newer", plugins=old_source))
     old.configure_raft(snapshot_operations=30)
@@ -366,6 +231,7 @@ def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, old_so
         assert "tallies version 1, but the cluster's data is at version 2" in nodes.refusal(0, new)
 
 
+@pytest.mark.parametrize("release", RELEASES, indirect=True)
 def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
     newer, data = with_tallies_2(Installation(tmp_path / "newer")), tmp_path / "data"
     newer.rewind_clock(release)
@@ -380,7 +246,7 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
 def test_old_and_empty_disks_are_refilled_across_versions(versions, release, request, tmp_path):
     installations = [request.getfixturevalue(version) for version in versions]
-    use_body_files(release, *installations)
+    use_body_files(*installations)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for n in (2, 1, 0):
             nodes.start(n, installations[n])
@@ -396,35 +262,8 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, release, req
         nodes.wipe(2)
         nodes.start(2, installations[2])
         until(nodes.replicated, "the refill of the empty disk", 60)
-        wait_for_body_files(release, tmp_path / "node2")
+        mixed_backlog.wait_until_on_disk(tmp_path / "node2")
         installations[0].application("check", nodes.endpoints, release)
-
-
-@pytest.mark.parametrize("release", ["b7ca848"], indirect=True)
-def test_a_second_cluster_beside_a_released_node_is_logged_and_not_backed_up(old, new, tmp_path):
-    new.configure_raft(bootstrap_s=0.5)
-    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
-        for n in (2, 1, 0):
-            nodes.start(n, old)
-        until(nodes.replicated, "bootstrap", 60)
-        nodes.processes[2].send_signal(signal.SIGSTOP)
-        for n in (0, 1):
-            nodes.wipe(n)
-        for n in (0, 1):
-            nodes.start(n, new)
-
-        def save():
-            endpoints = ("--endpoints", nodes.endpoints[0])
-            return command("snapshot", "save", "backup", *endpoints, cwd=tmp_path)
-
-        until(lambda: "warning: node2 never joined" in save().stderr, "the second cluster", 60)
-        (tmp_path / "backup").unlink(missing_ok=True)
-        nodes.processes[2].send_signal(signal.SIGCONT)
-        log = tmp_path / "node0.log"
-        until(lambda: "peer node2 belongs to cluster" in log.read_text(), "the warning")
-        refused = save()
-        assert refused.returncode == 1 and "different clusters" in refused.stderr
-        assert not (tmp_path / "backup").exists()
 
 
 def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
@@ -441,7 +280,6 @@ def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
             c.cache("c").get("k")
 
 
-@pytest.mark.parametrize("release", ["cee929fc", "d047d2ed", "635a6bf4"], indirect=True)
 def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
 

@@ -16,30 +16,34 @@ from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import AddMember, Changed, FinishUpgrade
 from coterie.protocols.plugin import Command, Migration, Operation, Replicated, Request, Result
 from coterie.protocols.raft.consensus.membership import encode
+from coterie.protocols.raft.consensus.state import group
+from coterie.protocols.raft.joining import upgrades
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.records import Configuration, Identity, Member
+from coterie.protocols.records import COMMANDS, Configuration, Identity, Member
 from coterie.protocols.registry import BadPlugin, Registry, builtin
 from coterie.protocols.replica import migrations
 from coterie.protocols.replica.commands import CommandCodec, Window
 from coterie.protocols.replica.migrations import UnsupportedVersion
-from coterie.protocols.versions import CLUSTER, check_support, since
+from coterie.protocols.versions import CLUSTER, OLDEST, check_support, since
 
 from support.processes import coterie
 from support.releases import FIXTURES
 
+OLD, NEW = OLDEST, OLDEST + 1
 
-@since(3, "note")
+
+@since(NEW, "note")
 class Add(Operation, frozen=True, tag=0):
     amount: int = 1
     note: str = ""
 
 
-@since(3)
+@since(NEW)
 class AddMore(Operation, frozen=True, tag=1):
     amount: int = 100
 
 
-@since(3, "unit")
+@since(NEW, "unit")
 class Total(Result, frozen=True, tag=2):
     total: int
     unit: str = ""
@@ -129,32 +133,34 @@ class Engines:
 
 
 def test_a_fresh_cluster_has_the_newest_version_from_its_first_entry():
-    cluster = Engines(3, 3, 3)
+    cluster = Engines(NEW, NEW, NEW)
     first = cluster.engines["n0"].log.groups[0].configurations[0]
-    assert (first.at, dict(first.configuration.plugins)[CLUSTER]) == (1, 3)
+    assert (first.at, dict(first.configuration.plugins)[CLUSTER]) == (1, NEW)
     assert len(cluster.engines["n0"].log.groups[1].configurations) == 1
     assert cluster.call(AddMore(), Add(note="x")) == [Total(100), Total(101)]
 
 
 def test_new_messages_wait_for_the_last_member():
-    cluster = Engines(3, 3, 2)
+    cluster = Engines(NEW, NEW, OLD)
     del cluster.engines["n2"]
     cluster.run()
-    assert cluster.versions() == {2}
+    assert cluster.versions() == {OLD}
     kind, plain, field = cluster.call(AddMore(), Add(), Add(note="x"))
     assert (kind.code, plain, field.code) == (Code.UNSUPPORTED, Total(1), Code.UNSUPPORTED)
-    assert "Add with note needs cluster version 3, but the cluster is at version 2" in field.text
+    assert (
+        f"with note needs cluster version {NEW}, but the cluster is at version {OLD}" in field.text
+    )
     (follower,) = cluster.engines.keys() - {cluster.leader()}
     assert cluster.call(AddMore(), node=follower)[0].code is Code.NOT_LEADER
-    cluster.start("n2", 3)
+    cluster.start("n2", NEW)
     cluster.run()
-    assert cluster.finish(3) == Changed()
-    assert cluster.versions() == {3}
+    assert cluster.finish(NEW) == Changed()
+    assert cluster.versions() == {NEW}
     assert cluster.call(AddMore()) == [Total(101)]
 
 
 def test_a_plugin_cannot_propose_a_message_too_early():
-    cluster = Engines(3, 3, 2)
+    cluster = Engines(NEW, NEW, OLD)
     del cluster.engines["n2"]
     cluster.run()
     port = cluster.engines[cluster.leader()].called("counter").port
@@ -163,71 +169,97 @@ def test_a_plugin_cannot_propose_a_message_too_early():
 
 
 def test_a_learner_holds_the_version_back():
-    cluster = Engines(3, 3, 3, 3, 3, 2)
+    cluster = Engines(NEW, NEW, NEW, NEW, NEW, OLD)
     assert not cluster.engines["n0"].log.configuration().members[5].voter
-    assert cluster.versions() == {2}
+    assert cluster.versions() == {OLD}
 
 
-@pytest.mark.parametrize("old", [1, 4])
-def test_all_nodes_and_their_plugins_may_go_back_until_the_upgrade_is_finished(old):
-    cluster = Engines(old, old, old)
-    cluster.restart_all(5, plugin=2)
+def test_all_nodes_and_their_plugins_may_go_back_until_the_upgrade_is_finished():
+    cluster = Engines(OLD, OLD, OLD)
+    cluster.restart_all(NEW, plugin=2)
     assert cluster.call(Add()) == [Total(1)]
-    cluster.restart_all(old)
-    assert (cluster.call(Add()), cluster.versions(), cluster.stops) == ([Total(2)], {old}, {})
-    cluster.restart_all(5, plugin=2)
-    assert [cluster.finish(5), cluster.finish(5), cluster.versions()] == [Changed(), Changed(), {5}]
+    cluster.restart_all(OLD)
+    assert (cluster.call(Add()), cluster.versions(), cluster.stops) == ([Total(2)], {OLD}, {})
+    cluster.restart_all(NEW, plugin=2)
+    assert [cluster.finish(NEW), cluster.finish(NEW), cluster.versions()] == [
+        Changed(),
+        Changed(),
+        {NEW},
+    ]
     assert dict(cluster.engines["n0"].replicas[1].versions)["counter"] == 2
 
 
 def test_a_refused_finish_names_the_node_and_has_no_later_effect():
-    cluster = Engines(5, 5, 4)
-    refusal = cluster.finish(5)
+    cluster = Engines(NEW, NEW, OLD)
+    refusal = cluster.finish(NEW)
     assert (refusal.code, refusal.text[-5:]) == (Code.UNSUPPORTED, "of n2")
     del cluster.engines["n2"]
     cluster.run(150)
-    refusal = cluster.finish(5)
+    refusal = cluster.finish(NEW)
     assert refusal.code is Code.BUSY and "no response from n2" in refusal.text
-    cluster.start("n2", 5)
+    cluster.start("n2", NEW)
     cluster.run(150)
-    assert cluster.versions() == {4}
+    assert cluster.versions() == {OLD}
 
 
 def test_finish_does_not_trust_what_a_node_reported_earlier():
-    cluster = Engines(5, 5, 4)
-    cluster.restart_all(5)
+    cluster = Engines(NEW, NEW, OLD)
+    cluster.restart_all(NEW)
     first, second = (node for node in cluster.engines if node != cluster.leader(0))
     for old, new in ((first, second), (second, first)):
-        for node, version in ((old, 4), (new, 5)):
+        for node, version in ((old, OLD), (new, NEW)):
             cluster.start(node, version)
             cluster.run(50)
-        assert cluster.finish(5).text.endswith(f"upgrade of {old}")
+        assert cluster.finish(NEW).text.endswith(f"upgrade of {old}")
 
 
 def test_finish_goes_alone_to_the_leader_and_never_enters_the_log():
-    cluster = Engines(5, 5, 4)
+    cluster = Engines(NEW, NEW, OLD)
     follower = next(node for node in cluster.engines if node != cluster.leader(0))
-    assert cluster.finish(5, node=follower).code is Code.NOT_LEADER
-    assert cluster.finish(5, AddMember("n9", *["tcp://host:1"] * 3)).code is Code.MALFORMED
+    assert cluster.finish(NEW, node=follower).code is Code.NOT_LEADER
+    assert cluster.finish(NEW, AddMember("n9", *["tcp://host:1"] * 3)).code is Code.MALFORMED
 
 
 def test_a_local_cluster_finishes_its_upgrade_by_itself():
-    cluster = Engines(4, finishes_upgrades=True)
-    cluster.restart_all(5)
-    assert cluster.versions() == {5}
+    cluster = Engines(OLD, finishes_upgrades=True)
+    cluster.restart_all(NEW)
+    assert cluster.versions() == {NEW}
 
 
 @pytest.mark.parametrize("wiped", [False, True])
 def test_an_older_node_stops_after_the_upgrade_and_names_both_versions(wiped):
-    cluster = Engines(3, 3, 2)
-    cluster.start("n2", 3)
+    cluster = Engines(NEW, NEW, OLD)
+    cluster.start("n2", NEW)
     cluster.run()
-    assert cluster.finish(3) == Changed()
+    assert cluster.finish(NEW) == Changed()
     if wiped:
         cluster.records["n2"].clear()
-    cluster.start("n2", 2, incarnation=1 + wiped)
+    cluster.start("n2", OLD, incarnation=1 + wiped)
     cluster.run()
-    assert "cluster version 2, but the cluster's data is at version 3" in cluster.stops["n2"]
+    assert f"version {OLD}, but the cluster's data is at version {NEW}" in cluster.stops["n2"]
+
+
+def test_a_cluster_below_the_oldest_version_appends_no_command_until_it_has_risen(monkeypatch):
+    cluster = Engines(OLD, OLD, OLD)
+    assert cluster.call(Add()) == [Total(1)]
+    for module in (group, upgrades):
+        monkeypatch.setattr(module, "OLDEST", NEW)
+    lead, versions_of_commands = group.Group.lead, set()
+
+    def record(self, kind, *arguments):
+        if kind == COMMANDS:
+            versions_of_commands.add(dict(self.configuration.plugins)[CLUSTER])
+        return lead(self, kind, *arguments)
+
+    monkeypatch.setattr(group.Group, "lead", record)
+    del cluster.engines["n2"]  # The rise needs only a majority.
+    for node in ("n0", "n1"):
+        cluster.start(node, NEW)
+    while not any(e.log.leader(1)[0] == node for node, e in cluster.engines.items()):
+        cluster.run(1)
+    assert cluster.engines[cluster.leader()].replicas[1].moment.cluster_version == OLD
+    assert cluster.call(Add(), turns=200) == [Total(2)]
+    assert cluster.versions() == versions_of_commands == {NEW}
 
 
 def test_a_replica_refuses_an_upgrade_it_does_not_support():

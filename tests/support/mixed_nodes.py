@@ -74,11 +74,11 @@ class Nodes:
             assert cluster.finish_upgrade()[1] == CLUSTER_VERSION
         until(lambda: self.cluster_versions() == {CLUSTER_VERSION}, "the new version")
 
-    def refusal(self, n, installation, codes=(76,)):
+    def refusal(self, n, installation):
         """Start a node that must refuse to run, and return its last log line."""
         self.start(n, installation)
         self.processes[n].communicate(timeout=60)
-        assert self.processes.pop(n).returncode in codes
+        assert self.processes.pop(n).returncode == 76
         lines = (self.directory / f"node{n}.log").read_text().splitlines()
         return [line for line in lines if "exit_code" in line][-1]
 

@@ -11,8 +11,6 @@ from coterie_tallies import Count
 import coterie
 
 name, endpoints = sys.argv[1:]
-# A client of 0.5 skips a message for a moment, if its body goes to disk during the `get`.
-in_order = sorted if coterie.__version__.startswith("0.5.") else list
 with coterie.Client(endpoints, timeout=30, session_ttl=60) as c, c.lock(f"held/{name}"):
     cache, queue = c.cache(name, near=100), c.queue(name)
     rounds = token = 0
@@ -34,5 +32,5 @@ with coterie.Client(endpoints, timeout=30, session_ttl=60) as c, c.lock(f"held/{
     assert c.cache(name).get_many(written) == written
     while len(received) < 2 * rounds:
         received += [int(message.body) for message in queue.get_many(1000, timeout=60)]
-    assert in_order(received) == list(range(2 * rounds))
+    assert received == list(range(2 * rounds))
 print(rounds)
