@@ -366,7 +366,9 @@ class Group:
 
         A partition's configuration lists no versions until they rise. Its replica knows them.
         """
-        return self._logged_version < OLDEST and cluster_version(self.replica.versions) < OLDEST
+        replica = self.replica
+        has_risen = replica.versions and replica.moment.cluster_version >= OLDEST
+        return not has_risen and self._logged_version < OLDEST
 
     def holds_proposals(self) -> bool:
         """Whether commands must wait, for an outage to be recorded or for the version to rise."""
