@@ -3,6 +3,6 @@
 A workload is a function `(load, parent)`, which `runs.run_workers` runs in a process per load.
 `workloads/lock_load.py` is a short example.
 
-`--baseline` runs workers on an earlier release, so `worker`, `loops` and `figures` import nothing
+`--baseline` runs workers in another installation, so `worker`, `loops` and `figures` import nothing
 from outside this package.
 """

@@ -70,7 +70,7 @@ def paired(
     loads: list[CacheLoad], modes: Sequence[str], repeat: int, baseline: dict[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Run a workload in each mode in turn, `repeat` times, and yield each mode's median run.
-    `baseline` has the `python` and the `endpoints` of an earlier release, if any."""
+    `baseline` has the `python` and the `endpoints` of the installation to compare with, if any."""
     first = loads[0]
     variants = {}  # The reference, if any, comes first.
     if first.role == "rewrites":

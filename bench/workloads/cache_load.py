@@ -1,6 +1,6 @@
 """The workers of `coterie bench cache`.
 
-They use only the public API, so that `--baseline` can run them on an earlier release.
+They use only the public API, so that `--baseline` can run them in another installation.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from coterie.bench.verification.chaos.workloads.workers import WorkersWorkload
 from coterie.bench.verification.histories.history import Record, decode
 from coterie.clients.runtime import direct
 from coterie.clients.runtime.direct import DirectPath
-from coterie.protocols.versions import CLUSTER_VERSION
+from coterie.protocols.versions import CLUSTER_VERSION, OLDEST
 
 from support.processes import coterie, running, until
 from support.redis_server import NEEDED
@@ -140,12 +140,12 @@ def test_queues_with_little_memory_lose_nothing(tmp_path):
 def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
     code, report, output = chaos(
         tmp_path, "--minutes", 0.15, "--nodes", 1, "--seed", 1, "--workload", "cache",
-        "--clients", 2, "--api", "sync,fork", "--secure", "--upgrade-from", 2,
+        "--clients", 2, "--api", "sync,fork", "--secure", "--upgrade-from", OLDEST,
         "--faults", "upgrade",
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
-    assert "keys, 0 ms link delay, 500 ms peer grace, upgrade from cluster version 2" in output
-    assert report["cluster_versions"] == [2, CLUSTER_VERSION]
+    assert "store, keys, 0 ms link delay" in output and f"from cluster version {OLDEST}" in output
+    assert report["cluster_versions"] == [OLDEST, CLUSTER_VERSION]
     assert {"sync clients", "fork clients"} <= report["reached"].keys()
 
 

@@ -24,13 +24,13 @@ from click.core import ParameterSource
 
 from ....clients.cli.values import Seconds, ShellPath
 from ....clients.config import parsing
-from ....protocols.versions import CLUSTER_VERSION
+from ....protocols.versions import CLUSTER_VERSION, OLDEST
 from . import release, workloads
 from .faults import KINDS
 from .full_site.events import EVENTS as SITE_EVENTS
 from .full_site.report import SiteReport
 from .full_site.run import SiteOptions, SiteRun
-from .mix import APIS, USERS_SINCE, Mix, draw
+from .mix import APIS, Mix, draw
 from .report import Report
 from .run import Options, Run
 from .strict.events import EVENTS, WITH_ONE_DEAD
@@ -108,7 +108,7 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
 @click.option("--link-delay", "delay_s", type=Seconds(0.0, 0.25),
               help="One-way delay of all links. Timeouts rise to match [drawn].")  # fmt: skip
 @click.option("--upgrade-from", metavar="VERSION|DIR|none",
-              help="Start at this cluster version, or from the source of an older release, and "
+              help="Start at this cluster version, or from the source of the previous release, and "
               "upgrade during the run [drawn].")  # fmt: skip
 @click.option("--store", default="embedded", show_default=True,
               type=click.Choice(["embedded", "redis"]),
@@ -232,8 +232,6 @@ def chaos(
         keys=secure, delay_s=delay_s, clients=clients, tasks=tasks, apis=apis or None, store=store,
         spill=spill,
     )  # fmt: skip
-    if mix.keys and mix.first_version < USERS_SINCE:
-        raise click.UsageError(f"--secure needs an upgrade from cluster version {USERS_SINCE} on")
     if store == "redis" and shutil.which("redis-server") is None:
         raise click.UsageError("--store redis needs the program redis-server; install it")
     chosen = chosen or tuple(workloads.WORKLOADS)
@@ -313,8 +311,8 @@ def _origin(text: str | None) -> tuple[int | None, str]:
         if not text.isdecimal():
             source = parsing.path(text).absolute()
             return release.cluster_version(source), str(source)
-        if not 1 <= int(text) < CLUSTER_VERSION:
-            raise ValueError(f"the older cluster versions are 1 to {CLUSTER_VERSION - 1}")
+        if not OLDEST <= int(text) < CLUSTER_VERSION:
+            raise ValueError(f"give a version of at least {OLDEST} and below {CLUSTER_VERSION}")
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--upgrade-from") from None
     return int(text), ""

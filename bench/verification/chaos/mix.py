@@ -8,19 +8,14 @@ from typing import Any
 import msgspec
 
 from ....protocols.raft.settings import PEER_GRACE_S
-from ....protocols.versions import CLUSTER_VERSION
+from ....protocols.versions import CLUSTER_VERSION, OLDEST
 
 PARTITIONS = 12
 APIS = ("async", "sync", "threads", "fork")
 """How a client process calls the cluster. See `client.py`."""
 
-USERS_SINCE = 2
-"""The cluster version that a run with keys needs, because its clients are a user."""
-
 SPILL_MEMORY_BYTES = 1 << 20
 """The least that a node accepts. A partition then keeps about 20 KiB of bodies in memory."""
-
-"""Room for all workloads' backlogs, which a cluster without body files must keep in memory."""
 
 
 class Mix(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +37,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
     first_version: int = CLUSTER_VERSION
     """The cluster version that the nodes support until they are upgraded."""
     release: str = ""
-    """The source of an older release, which the nodes run until they are upgraded."""
+    """The source of another release, which the nodes run until they are upgraded."""
     store: str = "embedded"
     spill: bool = False
     """Whether queues have so little memory that most messages go through the disk."""
@@ -91,20 +86,14 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
-    """Draw the fields of `Mix` that are not pinned. None pins nothing.
-
-    Pinning one field changes another only where the two could not run together.
-    """
+    """Draw the fields of `Mix` that are not pinned. None pins nothing."""
     source = random.Random(f"{seed}/mix")
     pinned = {name: value for name, value in pinned.items() if value is not None}
-    older = source.randrange(1, CLUSTER_VERSION)
+    older = source.randrange(OLDEST, CLUSTER_VERSION)
     upgrades = source.random() < 0.5 or must_upgrade
-    if pinned.get("keys"):
-        older = max(older, USERS_SINCE)
-    first_version = pinned.get("first_version", older if upgrades else CLUSTER_VERSION)
     drawn = {
-        "first_version": first_version,
-        "keys": source.random() < 0.5 and first_version >= USERS_SINCE,
+        "first_version": older if upgrades else CLUSTER_VERSION,
+        "keys": source.random() < 0.5,
         "delay_s": source.choice((0.0, 0.0, 0.0, 0.002, 0.02, 0.075)),
         "clients": source.choice((2, 2, 3)),
         "tasks": source.choice((2, 4, 8)),

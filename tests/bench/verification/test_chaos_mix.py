@@ -16,7 +16,7 @@ from coterie.bench.verification.chaos.nemesis import Deck
 from coterie.bench.verification.chaos.report import Report
 from coterie.bench.verification.chaos.workloads.base import key_in
 from coterie.protocols.placement.ring import partition_of
-from coterie.protocols.versions import CLUSTER_VERSION
+from coterie.protocols.versions import CLUSTER_VERSION, OLDEST
 
 SEEDS = range(60)
 
@@ -47,17 +47,12 @@ def test_seeds_vary_every_part_of_the_mix_and_repeat():
     assert mixes == [draw(seed) for seed in SEEDS]
     fixed = {name for name in Mix.__struct_fields__ if len({getattr(m, name) for m in mixes}) == 1}
     assert fixed == {"release", "store"}
-    assert {mix.first_version for mix in mixes} == set(range(1, CLUSTER_VERSION + 1))
+    assert {mix.first_version for mix in mixes} == set(range(OLDEST, CLUSTER_VERSION + 1))
 
 
 def test_pinning_a_part_leaves_the_others_as_drawn():
     for seed in SEEDS:
         assert draw(seed, delay_s=0.1) == msgspec.structs.replace(draw(seed), delay_s=0.1)
-
-
-@pytest.mark.parametrize("pinned", [{}, {"keys": True}, {"first_version": 1}])
-def test_keys_never_meet_a_cluster_version_without_users(pinned):
-    assert not any(m.keys and m.first_version == 1 for m in (draw(s, **pinned) for s in SEEDS))
 
 
 def test_timeouts_rise_with_the_link_delay():
@@ -81,7 +76,7 @@ def test_a_list_of_faults_decides_whether_there_is_an_upgrade(parse):
     for seed in range(8):
         assert not parse("--seed", seed, "--faults", "kill").mix.upgrades
         assert parse("--seed", seed, "--faults", "upgrade").mix.upgrades
-    assert parse("--faults", "kill", "--upgrade-from", 1).faults == ("kill", "upgrade")
+    assert parse("--faults", "kill", "--upgrade-from", OLDEST).faults == ("kill", "upgrade")
     default = parse("--upgrade-from", "none").faults
     assert "power-loss" in default and not {"upgrade", "redis-flush"} & set(default)
 
@@ -92,14 +87,21 @@ def test_a_release_is_asked_for_its_cluster_version(parse):
     assert (mix.first_version, mix.release, mix.upgrades) == (CLUSTER_VERSION, str(source), True)
 
 
+@pytest.mark.parametrize("records", ["", f"CLUSTER_VERSION = {OLDEST - 1}\n"])
+def test_a_release_that_cannot_run_beside_ours_is_refused(parse, tmp_path, records):
+    (tmp_path / "protocols").mkdir()
+    (tmp_path / "protocols" / "records.py").write_text(records)
+    assert "too old for a rolling upgrade" in parse("--upgrade-from", tmp_path)
+
+
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
         (("--faults", "redis-flush"), "redis-flush needs --store redis"),
         (("--faults", "upgrade", "--upgrade-from", "none"), "upgrade needs an older version"),
-        (("--upgrade-from", CLUSTER_VERSION), "the older cluster versions are 1 to"),
+        (("--upgrade-from", CLUSTER_VERSION), f"and below {CLUSTER_VERSION}"),
         (("--upgrade-from", Path(__file__).parent), "is not a checkout of coterie"),
-        (("--upgrade-from", 1, "--secure"), "--secure needs an upgrade from cluster version 2"),
+        (("--upgrade-from", OLDEST - 1), f"at least {OLDEST}"),
     ],
 )
 def test_flags_that_cannot_work_are_refused(parse, arguments, error):

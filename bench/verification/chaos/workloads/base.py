@@ -146,8 +146,6 @@ class Workload(ABC):
 
     finishes = False
     """Whether it has a final step."""
-    cluster_version = 1
-    """It sits out the rounds that begin at a lower version."""
     async_only = False
     shows_recovery = True
     """Whether its operations are so short that the first one after a fault times the recovery."""

@@ -64,7 +64,6 @@ class CacheWorkload(Workload):
 
 class VolatileWorkload(CacheWorkload):
     durable = False
-    cluster_version = 2
 
 
 class Task:

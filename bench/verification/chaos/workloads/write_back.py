@@ -24,7 +24,6 @@ DURABLE, VOLATILE = "back", "back-volatile"
 
 class WriteBackWorkload(Workload):
     finishes = True
-    cluster_version = 2
 
     def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         histories = by_key(records)
