@@ -172,7 +172,7 @@ class Codec:
         self._decoders: dict[bytes, tuple[str, Kind, Callable[[memoryview], Envelope]]] = {}
         requests = [kind for types in types_by_plugin.values() for kind in types.requests]
         self.versioned = frozenset(kind for kind in requests if hasattr(kind, "__since__"))
-        """The request types that older nodes may not understand (`protocols.versions.since`)."""
+        """The request types that depend on the version in force (`protocols.versions.since`)."""
         self._trim = {kind: kind.__trimmed__ for kind in requests if hasattr(kind, "__trimmed__")}
         self._trimmed = frozenset(self._trim)
         for name, types in types_by_plugin.items():
@@ -232,7 +232,7 @@ class Codec:
             operations = [trim[type(o)](o) if type(o) in trim else o for o in operations]
         head = (client, session, group, done_below, not_after_us)
         columns: tuple[list[Any], ...] = ([*sequences], [*operations], [*principals])
-        if keys:  # An older node drops a frame with this column.
+        if keys:  # Most frames have none, and are shorter without the column.
             columns += ([*keys],)
         return self._frames(_REQUEST, plugin, cluster, head, columns, OPERATIONS)
 

@@ -3,7 +3,7 @@
 libzmq 4.3.5 accepts without limit, and on EMFILE retries at once, for ever
 (`tcp_listener_t::in_event`). So a connection above its port's ceiling (see `descriptors.py`) is
 closed as soon as it is reported. While a port is full, Linux also drops its SYNs: a refused client
-then costs the node nothing, and one of an earlier release does not suspect its key.
+then costs the node nothing.
 """
 
 from __future__ import annotations

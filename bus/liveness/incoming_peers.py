@@ -79,7 +79,7 @@ class IncomingPeers:
         return connection.descriptor if connection and self._is_open(connection) else None
 
     def ages_s(self, sender: str) -> list[float]:
-        """How long each of a peer's connections has been open. Older releases name no sender."""
+        """How long each of a peer's connections has been open."""
         end = _route_from(sender)
         return [
             monotonic() - connection.first_frame_at

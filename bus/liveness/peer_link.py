@@ -1,8 +1,7 @@
 """A node's connections to one peer, and the acknowledgements that show them to work.
 
 Peer frames travel one way, so their sender would not notice a stuck connection. The receiver
-therefore acknowledges them on that connection, at most once per `ACK_S`. Older releases neither ask
-for acknowledgements nor send them.
+therefore acknowledges them on that connection, at most once per `ACK_S`.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from ..connections.reconnect import Connector, Create
 from .watchdog import Watchdog
 
 WANTS_ACKS = b" ack"
-"""The end of the routing id of a sender that understands `ACK`."""
+"""The end of every peer connection's routing id. Without it, a node of 0.8 sends no `ACK`."""
 
 ACK = b"cA"
 ACK_S = 1.0
@@ -95,29 +94,23 @@ class PeerLink:
         self._watchdog = Watchdog(
             owner.loop, dealer.socket, self._on_silent, response_bytes_max=0, check_s=1.25 * ACK_S
         )
-        self._acknowledges = False
-        """Whether the peer is known to be of a release that acknowledges."""
-        self._confirmed = False
-        """Whether it has done so since the last silence. If not, it may have been downgraded."""
         dealer.socket.expects = self._on_frame
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Returns False if the frames were dropped."""
-        if self._acknowledges and self._dealer.connected:  # otherwise the frames are dropped
+        if self._dealer.connected:  # otherwise the frames are dropped
             self._watchdog.on_sent(max(map(len, frames), default=0))
         return self._dealer.send(*frames)
 
     def _on_frame(self, frame: bytes) -> bool:
         if frame != ACK:
             return False
-        self._acknowledges = self._confirmed = True
         self._watchdog.on_received()
         self._watchdog.close()
         return True
 
     def _on_silent(self) -> None:
         self._owner.counters["silent_connection"] += 1
-        self._acknowledges, self._confirmed = self._confirmed, False
         for connector in self._connectors:
             connector.drop()
 
@@ -148,8 +141,7 @@ class Acknowledger:
         routes, self._routes = self._routes, {}
         self._timer = self._loop.call_later(ACK_S, self._acknowledge) if routes else None
         for route in routes:
-            if route.endswith(WANTS_ACKS):
-                self._send(route, ACK)
+            self._send(route, ACK)
 
     def close(self) -> None:
         if self._timer is not None:

@@ -36,7 +36,7 @@ class Keys:
     endpoints: tuple[str, ...] = ()
     """Where a client connects if it is given no endpoints."""
     own_secret: str = field(default="", repr=False)
-    """In a node's file, the key of that node alone. Files of earlier releases have none."""
+    """In a node's file, the key of that node alone. Empty if the file has no such line."""
     lender_secret: str = field(default="", repr=False)
     """In a node that runs on a copy of another node's file, that node's key. Never in a file."""
 
@@ -53,8 +53,8 @@ class Keys:
         return replace(self, name=name, own_secret=new_secret())
 
     def as_used_by(self, name: str) -> Keys:
-        """Scripts for earlier releases give one node's file to others. Each then derives a key
-        from it, which is the same at every start."""
+        """The keys of the node `name`. If this is a copy of another node's file, the node derives
+        its own key from it, which is the same at every start."""
         if not self.own_secret or self.name == name:
             return self
         derived = hmac.digest(self.own_secret.encode(), name.encode(), "sha256")

@@ -1,7 +1,6 @@
 """The messages about body files.
 
-On the wire they belong to the plugin "raft", as in earlier releases. So their tags continue those
-of `raft/messages.py`.
+On the wire they belong to the plugin "raft", so their tags continue those of `raft/messages.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from ..replica.body_files import BodyFile
 
 
 class FetchBlocks(Message, frozen=True, tag=20):
-    """Requests the blocks from `first` up to `stop` of a body file (cluster version 3)."""
+    """Requests the blocks from `first` up to `stop` of a body file."""
 
     group: int
     file: BodyFile
@@ -31,9 +30,9 @@ class BlocksFetched(Message, frozen=True, tag=21):
 
 
 class DiskReport(Message, frozen=True, tag=22):
-    """The sender's disk is full, and it has body files of `groups` (cluster version 4).
+    """The sender's disk is full, and it has body files of `groups`.
 
-    Only the first release of that version uses `free` and `unwritten`, or sends `full=False`.
+    The other fields are constant. They stay because fields are positional, and 0.8 reads `full`.
     """
 
     full: bool
@@ -45,8 +44,7 @@ class DiskReport(Message, frozen=True, tag=22):
 class FilesInUse(Message, frozen=True, tag=23):
     """The response to a `DiskReport`: the committed state at operation `number` uses only `files`.
 
-    Only the first release of cluster version 4 uses the other fields. With `purging`, it leaves out
-    the files of a purge that has not committed, so such a response must be ignored.
+    The last three fields keep their defaults, and the receiver ignores them.
     """
 
     group: int

@@ -57,20 +57,6 @@ def an_unfit_leader_does_not_count_itself(patch: Patch) -> None:
 
 
 @safeguard(
-    fill_disks="one",
-    test=REPORTS + "test_an_older_leaders_response_for_an_uncommitted_purge_is_ignored",
-)
-def only_committed_purges_free_files(patch: Patch) -> None:
-    """A full node deletes live files at the word of a leader of an earlier release."""
-    original = DiskReports.on_files_in_use
-
-    def obey(self: Any, message: Any) -> None:
-        original(self, replace(message, purging=False))
-
-    patch.setattr(DiskReports, "on_files_in_use", obey)
-
-
-@safeguard(
     "isolate",
     fill_disks="one",
     test=REPORTS + "test_a_full_node_keeps_files_that_a_lagging_peer_does_not_know",

@@ -48,7 +48,6 @@ class ValueSender:
         tables = self._volatile.machine.tables
         self._uncopied = deque((cache, deque(table.rows)) for cache, table in tables.items())
         """Each cache's keys, least recently used first."""
-        self._hottest_first = False
         self._changed: OrderedDict[Name, None] = OrderedDict()
         self._in_flight: HandoverChunk | None = None
         self._first_sent_at = self._probe_at = 0.0
@@ -89,7 +88,6 @@ class ValueSender:
         if self._in_flight is not None and ack.index == self._in_flight.index:
             self._in_flight = None
             self.acknowledged += 1
-            self._hottest_first = ack.takes_older
             self._ahead_us = ack.clock_us - int(self._home.port.clock() * 1e6)
         elif self._has_probed and ack.index == self.acknowledged - 1:
             self._is_due = True
@@ -135,10 +133,10 @@ class ValueSender:
             yield self._changed.popitem(last=False)[0], False
         while self._uncopied:
             cache, keys = self._uncopied.popleft()
-            key = keys.pop() if self._hottest_first else keys.popleft()
+            key = keys.pop()
             if keys:
                 self._uncopied.append((cache, keys))
-            yield (cache, key), self._hottest_first
+            yield (cache, key), True
 
     def _deadline_us(self, row: Row, clock_us: int) -> int:
         if not row.deadline_us:

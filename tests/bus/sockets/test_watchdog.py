@@ -3,13 +3,14 @@
 import asyncio
 import contextlib
 from functools import partial
+from unittest import mock
 
 import pytest
 import zmq
 
 import coterie
 from coterie.bus.client_sockets import ClientSockets
-from coterie.bus.liveness import failover, incoming_peers, peer_link, watchdog
+from coterie.bus.liveness import failover, peer_link, watchdog
 from coterie.bus.node_sockets import NodeSockets
 
 from support.clusters import new_cluster
@@ -118,7 +119,8 @@ class Rig:
 
     async def acknowledged(self, link):
         """Keep sending, as a node does: a link may not read its input until it sends again."""
-        await eventually(lambda: self.send(b"heartbeat") and link._confirmed, "an acknowledgement")
+        with mock.patch.object(link._dealer, "expects", wraps=link._dealer.expects) as on_frame:
+            await eventually(lambda: self.send(b"beat") and on_frame.called, "an acknowledgement")
 
     async def works(self, node, arrived, frame):
         def delivered():
@@ -275,31 +277,24 @@ async def test_a_frame_dropped_while_connecting_needs_no_acknowledgement(rig):
     assert not sender.counters["silent_connection"]
 
 
-@pytest.mark.parametrize("old", [None, "sender", "receiver"])
-def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
-    if old:
-        monkeypatch.setattr(
-            incoming_peers if old == "sender" else peer_link, "WANTS_ACKS", b"other"
-        )
-
-    async def test(rig):
-        sender, _ = await rig.peers()
-        # At 5 ms each, these take over twice the limit.
-        await eventually(lambda: rig.send(b"beat") and rig.requests.count(b"beat") > 160, "beats")
-        assert rig.dealer.connections == 2 and not sender.counters["unsolicited"]
-        assert sender._peers["receiver"]._confirmed == (old is None)
-
-    with_rig(test)()
+@with_rig
+async def test_peers_keep_a_working_connection(rig):
+    sender, _ = await rig.peers()
+    # At 5 ms each, these take over twice the limit.
+    await eventually(lambda: rig.send(b"beat") and rig.requests.count(b"beat") > 160, "beats")
+    assert rig.dealer.connections == 2 and not sender.counters["unsolicited"]
 
 
 @with_rig
-async def test_a_downgraded_peer_is_soon_left_connected(rig):
+async def test_each_connection_that_is_never_acknowledged_is_replaced(rig):
     sender, receiver = await rig.peers()
-    link = sender._peers["receiver"]
-    await rig.acknowledged(link)
     receiver._acknowledger._send = lambda *_: None
-    await eventually(lambda: rig.send(b"heartbeat") and not link._acknowledges, "no more watching")
-    assert sender.counters["silent_connection"] == 2
+
+    def replaced_thrice():
+        rig.send(b"heartbeat")
+        return sender.counters["silent_connection"] >= 3
+
+    await eventually(replaced_thrice, "three new connections")
 
 
 @pytest.mark.slow

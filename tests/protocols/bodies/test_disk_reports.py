@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.protocols.bodies.messages import DiskReport, FilesInUse
+from coterie.protocols.bodies.messages import DiskReport
 from coterie.protocols.raft.consensus.messages import AppendEntries
 
 from support.body_cluster import GROUP, REVIEWS_S, Cluster
@@ -62,14 +62,6 @@ def test_a_purge_that_has_not_committed_deletes_nothing(cluster):
     cluster.advance(REVIEWS_S)
     assert token not in cluster.ports["n1"].applied_results
     assert [cluster.files(name) for name in cluster.names] == [[number]] * 3
-
-
-@pytest.mark.parametrize("purging", [False, True])
-def test_an_older_leaders_response_for_an_uncommitted_purge_is_ignored(cluster, purging):
-    [number] = cluster.create()
-    fill(cluster, "n2")
-    cluster.hand("n1", "n2", FilesInUse(GROUP, number, (), complete=True, purging=purging))
-    assert cluster.files("n2") == ([number] if purging else [])
 
 
 def test_a_full_node_keeps_files_that_a_lagging_peer_does_not_know(cluster):

@@ -1,6 +1,5 @@
 """Planned moves of a home, complete and cut short."""
 
-import msgspec
 import pytest
 
 from coterie.protocols.errors import Code
@@ -118,22 +117,6 @@ def test_a_copy_that_is_cut_short_has_the_hottest_values_of_each_cache(harness):
     harness.cut_off = ()
     move(harness)
     assert (eviction_order(harness), eviction_order(harness, "pages")) == ("m", "z")
-
-
-def test_an_older_successor_gets_all_values_in_eviction_order(harness, monkeypatch):
-    send = harness.send
-
-    def as_released(to, message):
-        if type(message[1]) is HandoverAck:
-            message = ("handover", msgspec.structs.replace(message[1], takes_older=False))
-        assert not getattr(message[1], "older", ())
-        send(to, message)
-
-    monkeypatch.setattr(harness, "send", as_released)
-    harness.hand_over()
-    harness.run()
-    move(harness)
-    assert eviction_order(harness) == "nklm"
 
 
 def test_a_value_that_changes_while_its_first_copy_is_unacknowledged_is_a_miss(harness):
