@@ -19,7 +19,7 @@ from coterie.nodes.monitoring.withheld import FEATURES
 from coterie.protocols.placement.messages import MemberRow, Ring, RingRow
 from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.users.rules import NODE
-from coterie.protocols.versions import CLUSTER
+from coterie.protocols.versions import CLUSTER, OLDEST
 
 from support.reports import diagnosis_of, status_of
 
@@ -154,22 +154,23 @@ def test_zones_that_differ_only_in_case_fail_together():
 def upgrading(silent=""):
     nodes = cluster(silent=silent)
     for raft in rafts(nodes):
-        raft |= {"cluster_version": 6, "versions": {CLUSTER: 6}, "supported_versions": {CLUSTER: 7}}
+        raft |= {"cluster_version": 9, "versions": {CLUSTER: 9}}
+        raft["supported_versions"] = {CLUSTER: 10}
     return observed(nodes)
 
 
 def test_an_unfinished_upgrade_names_what_it_withholds():
-    assert "withheld: zones, and Idempotency-Keys" in summary(upgrading())
+    assert "withheld: queue settings" in summary(upgrading())
     found = dashboard(upgrading()).upgrade
-    assert (found.in_force, found.supported, found.waits_for) == (6, 7, "")
-    assert "Idempotency-Keys" in found.withheld
+    assert (found.in_force, found.supported, found.waits_for) == (9, 10, "")
+    assert "queue settings" in found.withheld
     assert dashboard(observed(cluster())).upgrade is None
-    assert list(FEATURES) == list(range(2, CLUSTER_VERSION + 1))
+    assert list(FEATURES) == list(range(OLDEST + 1, CLUSTER_VERSION + 1))
 
 
 def test_a_silent_node_is_not_said_to_run_an_old_release():
     status = upgrading(silent="c")
-    assert "cluster version 7 waits for a response from c" in summary(status)
+    assert "cluster version 10 waits for a response from c" in summary(status)
     assert to_json(status)["unfinished_upgrade"] is None
 
 

@@ -16,7 +16,7 @@ import coterie
 from support.examples import install
 from support.ports import find_free
 from support.processes import clean_environment, processes_of, until
-from support.releases import ROOT, export_release
+from support.releases import PREVIOUS, ROOT, export_release
 
 pytestmark = pytest.mark.slow
 
@@ -129,9 +129,9 @@ class Site:
         if not export_release(source, release):
             pytest.skip("the released commit is not in the git history: git fetch --unshallow")
         for node in NODES:
-            metadata = self.directory / node / "release" / "coterie-0.1.0.dev0.dist-info"
+            metadata = self.directory / node / "release" / "coterie-0.8.0.dev0.dist-info"
             metadata.mkdir(parents=True)
-            (metadata / "METADATA").write_text("Name: coterie\nVersion: 0.1.0.dev0\n")
+            (metadata / "METADATA").write_text("Name: coterie\nVersion: 0.8.0.dev0\n")
             metadata.with_name("coterie").symlink_to(source)
 
     def check_and_write(self):
@@ -157,13 +157,14 @@ def site(tmp_path):
 
 
 def test_upgrade_from_the_released_unit_and_restore_its_backup(site):
-    site.install("95bde2d")
+    site.install(PREVIOUS)
     site.start()
     site.check_and_write()
     output = site.run("upgrade_node() { :; }\n" + SCRIPTS["Upgrade"], code=1)
-    assert "node1 runs 0.1.0.dev0" in output
+    assert "node1 runs 0.8.0.dev0" in output
     assert "already exists" in site.run(SCRIPTS["Upgrade"], code=1)
     site.run("rm before-upgrade.backup\n" + SCRIPTS["Upgrade"])
+    assert "rose from 9 to 10" in site.run(SCRIPTS["Finish an upgrade"])
     site.check_and_write()
     for number in (1, 2, 3):  # as when every first node has been replaced
         site.configure_to_join(number)
@@ -171,22 +172,6 @@ def test_upgrade_from_the_released_unit_and_restore_its_backup(site):
     site.written = 1
     site.check_and_write()
     assert len(list(site.data("node1").glob("old/*/node.json"))) == 1
-
-
-def test_upgrade_from_the_first_release_which_has_no_keys_or_config_file(site):
-    site.install("b7ca848")
-    site.keys = ""
-    site.setup += f"export COTERIE_KEYS= COTERIE_ENDPOINTS={site.endpoints}\n"
-    for node in NODES:
-        arguments = f"node --name {node} --peers {site.peers} --data {site.data(node)}"
-        (site.directory / node / "release" / "arguments").write_text(arguments)
-        config = site.directory / node / "etc" / "coterie" / "coterie.toml"
-        config.write_text(config.read_text().replace('keys = "node.key"', ""))
-    site.start()
-    site.check_and_write()
-    site.run(SCRIPTS["Upgrade"])
-    assert "rose from 1 to" in site.run(SCRIPTS["Finish an upgrade"])
-    site.check_and_write()
 
 
 def add_to_tally(site, amount, code=0):
