@@ -35,10 +35,10 @@ def redact_status(
     if rights.user.admin:
         return status
     shown = without_plugin_errors(status)
-    rights = _with_metrics(rights, plugins)
+    measured = _with_metrics(rights, plugins)
     for plugin in plugins:
         if plugin.name in status and plugin.name not in _CONTROL_PLUGINS:
-            shown[plugin.name] = _section(rights, policy_of(plugin), status[plugin.name])
+            shown[plugin.name] = _section(measured, policy_of(plugin), status[plugin.name])
     victims = [
         {**victim, "cycle": [(*edge[:2], _lock(rights, edge[2])) for edge in victim["cycle"]]}
         for victim in status[LOCK]["victims"]
@@ -47,7 +47,7 @@ def redact_status(
     if overload := status.get("process", {}).get("overload"):
         shown["process"] = {**status["process"], "overload": {**overload, "clients": {}}}
     if limits := status.get("process", {}).get("limits"):
-        uses = [redact_use(rights, use) for use in msgspec.convert(limits, list[Use])]
+        uses = [redact_use(measured, use) for use in msgspec.convert(limits, list[Use])]
         shown["process"] = {**shown["process"], "limits": msgspec.to_builtins(uses)}
     return shown
 

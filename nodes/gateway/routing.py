@@ -30,14 +30,6 @@ BODY_BYTES_MAX = 64 * 1024
 BINARY_BYTES_MAX = 1024 * 1024
 BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
 """It holds the largest message or value in base64."""
-KEY = re.compile(r"[ -~]{1,255}")
-_GUARDS = {
-    prefix + header.lower().replace("-", separator): header
-    for header in ("Idempotency-Key", "If-Match", "If-None-Match")
-    for prefix in ("", "x-")
-    for separator in ("-", "_", "")
-}
-"""The headers that guard a write, by their likely spellings in lower case."""
 
 
 class Response(msgspec.Struct, frozen=True):
@@ -92,13 +84,10 @@ class Request(msgspec.Struct, frozen=True):
         raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
 
     def idempotency_key(self) -> str:
-        """Return the Idempotency-Key scoped to the user, or "" if absent. Raises `HttpError`."""
+        """Return the Idempotency-Key scoped to the user, or "" if absent."""
         key = self.headers.get("Idempotency-Key")
         if key is None:
             return ""
-        if not KEY.fullmatch(key) or key.isspace():
-            text = "Idempotency-Key must be 1 to 255 printable ASCII characters"
-            raise HttpError(400, "BadRequest", text)
         # The node's keys have no scope, so one with a space could pass for a user's.
         return key if self.rights is NODE and " " not in key else f"{self.rights.user.id} {key}"
 
@@ -165,19 +154,13 @@ class Route:
         return found
 
     @cached_property
-    def _takes_conditions(self) -> bool:
+    def takes_conditions(self) -> bool:
         return any(known["name"] == "If-Match" for known in self.parameters)
 
-    def check_headers(self, headers: Mapping[str, str]) -> None:
-        """Raises `HttpError` for a header that should guard a write, but would be ignored."""
-        for name in headers:
-            meant = _GUARDS.get(name.lower())
-            if meant is None:
-                continue
-            if meant != "Idempotency-Key" and not self._takes_conditions:
-                raise HttpError(400, "BadRequest", f"only /cache/NAME/KEY takes {meant}")
-            if meant not in headers:
-                raise HttpError(400, "BadRequest", f"write the header {name} as {meant}")
+    @cached_property
+    def options(self) -> set[str]:
+        """The names of its query parameters and of its body's fields."""
+        return self._query_names.union(getattr(self.body, "__struct_fields__", ()))
 
     @property
     def resource(self) -> str:

@@ -42,7 +42,7 @@ class LockQuery(Named):
 
 
 class ReleaseQuery(Named):
-    token: Count = 0
+    token: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 class GraphQuery(msgspec.Struct):
@@ -207,7 +207,7 @@ class LockViews:
     @view("POST /api/lock/release")
     async def release(self, query: ReleaseQuery, request: Request) -> Affected:
         """Release a lock by force."""
-        if query.token:
+        if query.token is not msgspec.UNSET:
             found = await self._cluster.lock(query.name)
             if [lock.token for lock in found.locks] != [query.token]:
                 raise LockLost("the lock has changed hands, so it was not released; check it again")

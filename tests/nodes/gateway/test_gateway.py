@@ -231,7 +231,8 @@ def test_an_invalid_idempotency_key_is_rejected() -> None:
     assert requested("7 b").idempotency_key() != "7 b", "that is the key 'b' of user 7"
     assert Request("POST", paths.Target("session", ""), {}, b"").idempotency_key() == ""
     for wrong in ("", " ", "é", "x" * 256, "a\n"):
-        assert refused(requested(wrong).idempotency_key) == 400
+        route = Route("POST", "/session", None, "", {})
+        assert refused(lambda: slips.check(route, requested(wrong))) == 400  # noqa: B023
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from coterie.clients.errors import CoterieError, Indeterminate, SessionExpired, 
 from coterie.nodes.gateway import cluster as gateway
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction, LockState, LockStates
 from coterie.protocols.session.messages import OpenSession
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.client_harness import Cluster, CoreClient, FakeDriver
 
@@ -20,9 +21,15 @@ ALICE = 501
 """The client behind an HTTP session."""
 
 
+def cluster_at(version: int = CLUSTER_VERSION) -> Cluster:
+    cluster = Cluster()
+    cluster.replica.moment.cluster_version = version
+    return cluster
+
+
 def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
     """It waited between two transactions and was the youngest in the cycle."""
-    cluster = Cluster()
+    cluster = cluster_at()
     client, other = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -72,7 +79,7 @@ def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
 ) -> None:
     """The outage outlasts the gateway's session. The wait belongs to the caller's session, so the
     resubmitted request keeps its place."""
-    cluster = Cluster()
+    cluster = cluster_at()
     client, holder = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -110,7 +117,7 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
     """The caller could continue at another node with a grant that the cancel removes. If the
     gateway's session ends first, the result is `Indeterminate`."""
     monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
-    cluster = Cluster()
+    cluster = cluster_at()
     client, holder = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -142,7 +149,7 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
 def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyPatch) -> None:
     """As it is with a timeout of 0, which waits for the answer."""
     monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
-    client = CoreClient(Cluster(), plugins=("session", *CONTROL_PLUGINS))
+    client = CoreClient(cluster_at(), plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
@@ -162,7 +169,7 @@ def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("what", ["transaction", "session"])
 def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
-    cluster = Cluster()
+    cluster = cluster_at()
     client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
@@ -190,18 +197,21 @@ def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
     assert cluster.locks() == {}
 
 
-@pytest.mark.parametrize(("version", "claims"), [(9, 1), (10, 2)])
-def test_requests_get_their_ids_only_once_the_cluster_knows_them(version: int, claims: int) -> None:
-    cluster = Cluster()
+@pytest.mark.parametrize(("version", "known", "claims"), [(9, 9, 1), (10, 9, 2), (10, 10, 2)])
+def test_requests_have_their_own_claims_from_version_10(
+    version: int, known: int, claims: int
+) -> None:
+    """That also holds at a node that has not learnt of the upgrade yet."""
+    cluster = cluster_at(version)
     client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
-    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1", cluster_version=lambda: version)
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1", cluster_version=lambda: known)
     proxy._driver = FakeDriver(client)
 
     async def run() -> None:
         await proxy.open_session(ALICE, 30.0, "web")
-        cluster.replica.moment.cluster_version = version
-        for request_id in (b"first", b"second"):
-            await proxy.acquire(ALICE, "a", True, 0, request_id).granted(60.0)
+        both = [proxy.acquire(ALICE, "a", False, 0, one) for one in (b"first", b"second")]
+        assert both[0]._shared is not both[1]._shared
+        await both[0].granted(60.0)
 
     asyncio.run(run())
     assert cluster.locks() == {"a": claims}

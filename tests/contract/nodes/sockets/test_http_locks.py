@@ -246,7 +246,7 @@ def test_waiting_renews_the_session(
     wait_for_waiters(nodes[0], name)
 
     def expired() -> bool:
-        return take(nodes[2], f"{name}/other", session=other).status == 404
+        return take(nodes[2], f"{name}/other", session=other, timeout=0).status == 404
 
     until(expired, "the session nobody keeps alive has expired")
     assert len(get_lock(nodes[0], name)["waiters"]) == 1

@@ -74,7 +74,9 @@ def test_a_topic_takes_a_json_list_as_one_message(url, client, flat):
         assert messages.get(timeout=30).body == b"[1, 2]"
 
 
-@pytest.mark.parametrize("query", ["delay=3M", "ttl=3M", "delay=2&ttl=1", "dely=2"])
+@pytest.mark.parametrize(
+    "query", ["delay=3M", "ttl=3M", "delay=2&ttl=1", "dely=2", "delay=2e9"]
+)
 def test_a_slip_in_a_put_is_refused(url, flat, query):
     assert http_request(url, "POST", f"/queue/{flat}?{query}", b"job").status == 400
     assert http_request(url, "GET", f"/queue/{flat}").status == 404
@@ -89,6 +91,66 @@ def test_a_doubtful_ttl_of_a_key_is_refused(url, client, flat):
 def test_a_guard_that_would_be_ignored_is_refused(url, flat, header):
     assert http_request(url, "POST", f"/queue/{flat}", b"job", headers={header: "*"}).status == 400
     assert http_request(url, "GET", f"/queue/{flat}").status == 404
+
+
+@pytest.mark.parametrize("key", ["", "$(uuidgen)", "${KEY}", "{{key}}", "undefined", "None"])
+def test_a_placeholder_is_no_idempotency_key(url, client, flat, key):
+    """All its callers would get the same session, and the same grant."""
+    headers = {"Idempotency-Key": key}
+    assert http_request(url, "POST", f"/lock/{flat}", {}, headers=headers).status == 400
+    assert http_request(url, "PUT", f"/cache/{flat}/k", b"v", headers=headers).status == 400
+    assert not client.lock(flat).locked() and client.cache(flat).get("k") is None
+
+
+def test_a_second_idempotency_key_is_refused(url, flat):
+    headers = {"Idempotency-Key": "a", "idempotency-key": "b"}
+    assert http_request(url, "POST", f"/queue/{flat}", b"job", headers=headers).status == 400
+
+
+def test_a_list_and_its_batch_are_different_requests(url, client, flat):
+    for batch in ("true", "false", "true", "false"):
+        path, headers = f"/queue/{flat}?batch={batch}", {"Idempotency-Key": flat}
+        assert http_request(url, "POST", path, [1, 2], headers=headers).status == 200
+    assert [message.body for message in client.queue(flat).peek(10)] == [b"1", b"2", b"[1, 2]"]
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("POST", "/queue/{}&delay=5"), ("POST", "/lock/{};ttl=5"), ("PUT", "/cache/{}/k&ttl=5")],
+)
+def test_an_option_in_the_path_is_refused(url, flat, method, path):
+    path = path.format(flat)
+    refused = http_request(url, method, path, {})
+    assert refused.status == 400 and "%3D" in refused.json["message"]
+    assert http_request(url, method, path.replace("=", "%3D"), {}).status in (200, 201)
+
+
+def test_a_key_may_contain_a_query_of_its_own(url, client, flat):
+    assert http_request(url, "PUT", f"/cache/{flat}/list%3Fa=1&page=2", b"v").status == 201
+    assert client.cache(flat).get("list?a=1&page=2") == b"v"
+
+
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+def test_a_form_or_a_part_is_no_message(url, flat, kind):
+    form = {"Content-Type": "multipart/form-data; boundary=b"}
+    assert http_request(url, "POST", f"/{kind}/{flat}", b"--b--", headers=form).status == 415
+    part = {"Content-Range": "bytes 0-2/9"}
+    assert http_request(url, "POST", f"/{kind}/{flat}", b"job", headers=part).status == 400
+    assert http_request(url, "GET", f"/queue/{flat}").status == 404
+
+
+def test_messages_are_either_dead_or_retrying(url, client, flat):
+    client.queue(flat).put(b"job")
+    path = f"/api/queue/messages?name={flat}&dead=true"
+    assert http_request(url, "GET", path).status == 200
+    assert http_request(url, "GET", f"{path}&retrying=true").status == 400
+
+
+def test_the_token_of_a_free_lock_does_not_release_its_next_holder(url, client, flat):
+    token = get_lock(url, flat)["token"]
+    with client.lock(flat):
+        refused = http_request(url, "POST", f"/api/lock/release?name={flat}&token={token}")
+        assert refused.error == "LockLost"
 
 
 def test_a_body_that_would_be_ignored_is_refused(url, client, flat):
