@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ...clients.config import parsing
 from ...protocols.users.rules import NODE, Rights
 from . import json_text, paths
 from .errors import HttpError
@@ -82,6 +83,14 @@ class Request(msgspec.Struct, frozen=True):
         except RecursionError:
             cause = "it is nested too deeply"
         raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
+
+    def duration(self, parameter: str) -> float | None:
+        """The seconds in an optional query parameter. Raises `HttpError`."""
+        text = self.query.get(parameter)
+        try:
+            return None if text is None else parsing.duration(text)
+        except ValueError as error:
+            raise HttpError(400, "BadRequest", f"{parameter}={text} {error}") from None
 
     def idempotency_key(self) -> str:
         """Return the Idempotency-Key scoped to the user, or "" if absent."""

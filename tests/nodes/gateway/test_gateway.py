@@ -22,7 +22,7 @@ from coterie.clients.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.nodes.gateway import guard, paths, principals
+from coterie.nodes.gateway import guard, paths, principals, slips
 from coterie.nodes.gateway.dashboard.files import POLICY
 from coterie.nodes.gateway.errors import HttpError, to_http_error
 from coterie.nodes.gateway.idempotency import IdempotencyCache
@@ -231,8 +231,7 @@ def test_an_invalid_idempotency_key_is_rejected() -> None:
     assert requested("7 b").idempotency_key() != "7 b", "that is the key 'b' of user 7"
     assert Request("POST", paths.Target("session", ""), {}, b"").idempotency_key() == ""
     for wrong in ("", " ", "é", "x" * 256, "a\n"):
-        route = Route("POST", "/session", None, "", {})
-        assert refused(lambda: slips.check(route, requested(wrong))) == 400  # noqa: B023
+        assert refused(slips.check, SessionRoutes.open.route, requested(wrong)) == 400
 
 
 @pytest.mark.parametrize(
