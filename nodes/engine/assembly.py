@@ -110,7 +110,7 @@ def assemble(
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
     `restore_snapshot` is required if `recovered` names a snapshot; its errors propagate.
-    With `supported`, the node claims these versions in place of its own, as an older release would.
+    With `supported`, the node claims these versions in place of its own, to simulate an upgrade.
     """
     committed = _committed_versions(recovered.get(CONTROL) or GroupState())
     replicas = replicas_of(

@@ -10,7 +10,7 @@
     …:{p}:state           hash: `version`, the highest one stored; `fence`, the last one raised
                           here; `cursor`, while a search for expiry indexes is running
 
-Nodes before 0.2 neither read nor write the last two keys. After such a node has raised the fence,
+A stored layout may lack the last two keys, or have a fence that was raised without them. Then
 `version` is only a lower bound, and a SCAN must find the expiry indexes that `prune` lacks.
 
 The hash tag {p} puts a partition's keys in one slot. While a slot moves, Redis runs a script only

@@ -39,7 +39,7 @@ class Introduce(Message, frozen=True, tag=10):
     member: Member
     plugins: tuple[tuple[str, int], ...]
     supported: tuple[tuple[str, int], ...] = ()
-    """The newest versions the sender can run, if it says; `plugins` are those in force."""
+    """The newest versions the sender can run; `plugins` are those in force."""
     key: str = ""
     """The sender's own public key, if it has one."""
     keys: ListedKeys | None = None
@@ -76,11 +76,11 @@ class Digested(Message, frozen=True, tag=14):
     digest: bytes
     incarnation: int
     parts: tuple[tuple[str, bytes], ...] = ()
-    """Those of the parts that `digest` leaves out, by name (cluster version 8)."""
+    """Those of the parts that `digest` leaves out, by name."""
 
 
 class ReadClock(Message, frozen=True, tag=15):
-    """Asks a voter for its wall clock (cluster version 2). `term` and `requested_us` are echoed.
+    """Asks a voter for its wall clock. `term` and `requested_us` are echoed.
 
     Group 0 has no clock marks, and stands for all hibernating groups.
     """
@@ -99,7 +99,7 @@ class ClockReading(Message, frozen=True, tag=16):
 
 
 class NodeHeartbeat(Message, frozen=True, tag=17):
-    """A heartbeat for all groups that hibernate under the sender (cluster version 3).
+    """A heartbeat for all groups that hibernate under the sender.
 
     - `digest`: of those groups, without the ones in `hibernating`.
     - `clock_us`: the sender's monotonic clock, which their log time follows.

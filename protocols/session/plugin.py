@@ -336,13 +336,8 @@ class SessionPlugin(ValidatingPlugin):
         return self._led_here
 
     def _client_list(self) -> ClientList:
-        """Clients of older releases send their name only with a session."""
-        table, rows = self._table(), sorted(self.connected(), key=lambda row: -row.per_s)
-        named = (
-            row._replace(name=row.name or table.name_of(table.by_client.get(row.client, 0)))
-            for row in rows[:CLIENTS_MAX]
-        )
-        return ClientList(tuple(named), more=len(rows) > CLIENTS_MAX)
+        rows = sorted(self.connected(), key=lambda row: -row.per_s)
+        return ClientList(tuple(rows[:CLIENTS_MAX]), more=len(rows) > CLIENTS_MAX)
 
     def _partitions(self) -> int:
         machine = self._table().replica.machines.get("placement")

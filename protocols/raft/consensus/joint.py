@@ -1,4 +1,4 @@
-"""Joint consensus: changes of several voters at once (paper §6, cluster version 7).
+"""Joint consensus: changes of several voters at once (paper §6).
 
 Replacing one of three voters in single steps passes through four. Two of those share a zone, and
 its loss stops the group. A *joint* configuration needs a majority of the old voters and a majority

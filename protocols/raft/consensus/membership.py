@@ -34,7 +34,7 @@ REMOVED_MAX = 256
 """Number of removed members that group 0 remembers."""
 
 _FIRST_FIELDS = 4
-"""The fields of a `Configuration` in the first release."""
+"""The fields of a `Configuration` that are always encoded. Later ones are left out if empty."""
 
 _CHANGING = Failure(Code.BUSY, "a membership change is in progress; retry when it is done")
 

@@ -92,7 +92,7 @@ class AppendRejected(Message, frozen=True, tag=6):
 
 NO_QUORUM = 0
 """Replaces a heartbeat's log time while the leader of group 0 hears no majority. Its followers
-then know that they may be missing a new leader's entries. To earlier releases it is a past time."""
+then know that they may be missing a new leader's entries."""
 
 
 class Heartbeat(Message, frozen=True, tag=7):
@@ -100,7 +100,7 @@ class Heartbeat(Message, frozen=True, tag=7):
 
     - `commit`: the commit index, but no higher than what this follower has acknowledged.
     - `time_us`: the log time (`state/log_clock.py`), or `NO_QUORUM`.
-    - `reserved`: an earlier release gives it a meaning, so it is sent as None and never read.
+    - `reserved`: keeps the position of the next field. It is sent as None and never read.
     - `leader_commit`: in group 0, the whole commit index. It tells a follower how far behind it
       is. None if the leader cannot be sure that it knows of every commit.
     """
