@@ -117,14 +117,13 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
-        from .clients.cli.common import Denied, plain_warnings
+        from .clients.cli.common import Denied
         from .clients.cli.streams import escape_output
         from .clients.errors import PermissionDenied
 
         escape_output()
         try:
-            with plain_warnings():
-                return super().invoke(ctx)
+            return super().invoke(ctx)
         except PermissionDenied as error:
             raise Denied(str(error)) from None
 

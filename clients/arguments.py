@@ -1,25 +1,16 @@
-"""Argument checks. They raise the same exceptions as `threading` and `queue`.
-
-A call that a release accepted is refused only if its result would be wrong. If it merely looks like
-a slip, it works with a warning.
-"""
+"""Argument checks. They raise the same exceptions as `threading` and `queue`."""
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import operator
 import threading
 from collections.abc import Iterable
 from datetime import timedelta
-from enum import Enum
 from typing import Any, TypeAlias
-
-import msgspec
 
 from ..protocols.lock.plugin import is_valid_name
 from .config import parsing
-from .config.slips import warn_of_slip
 from .errors import BadName, CoterieError
 
 Duration: TypeAlias = float | timedelta | str
@@ -28,15 +19,9 @@ Duration: TypeAlias = float | timedelta | str
 SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
 
-_MEANT_AS_FALSE = (
-    *parsing.NO, "f", "none", "null", "never", "disabled", "volatile",
-    "ex", "x", "w", "rw",
-)  # fmt: skip
-"""With the opposites of `durable` and `shared`."""
-
 
 class WrongType(CoterieError, TypeError):
-    """For arguments that earlier releases refused with a plain `CoterieError`."""
+    """An argument has the wrong type. A program may catch it as either base class."""
 
 
 def quote_name(name: str) -> str:
@@ -70,9 +55,6 @@ def check_integer(what: str, number: Any, next_step: str = "convert it with int(
     try:
         return operator.index(number)
     except TypeError:
-        if isinstance(number, Enum) and isinstance(number.value, int):
-            warn_of_slip(f"{what} should be an integer; pass the member's value")
-            return number.value
         if number is None:
             next_step = "give a number"
         elif isinstance(number, str) and (count := parsing.abbreviated(number)):
@@ -81,22 +63,12 @@ def check_integer(what: str, number: Any, next_step: str = "convert it with int(
 
 
 def check_string(what: str, text: object, next_step: str) -> None:
-    """Accept also what is sent as a string, such as a UUID or an enum's member."""
-    if isinstance(text, str):
-        return
-    with contextlib.suppress(TypeError, ValueError, OverflowError, msgspec.MsgspecError):
-        msgspec.msgpack.decode(msgspec.msgpack.encode(text), type=str)
-        warn_of_slip(f"{what} should be a string; pass str() of it, or an enum's value")
-        return
-    raise WrongType(f"{what} must be a string, not {text!r:.100}; {next_step}")
+    if not isinstance(text, str):
+        raise WrongType(f"{what} must be a string, not {text!r:.100}; {next_step}")
 
 
 def check_names(method: str, what: str, names: object) -> None:
-    """Like `check_many`, but accept a string that is too short to be split."""
-    if isinstance(names, str) and len(names) <= 1:
-        warn_of_slip(f"{method} takes a list of {what}; put a single one in a list")
-    else:
-        check_many(method, what, names)
+    check_many(method, what, names)
 
 
 def check_many(method: str, what: str, items: object) -> None:
@@ -114,29 +86,27 @@ def check_mapping(what: str, mapping: object) -> None:
 
 
 def check_flag(what: str, flag: object, next_step: str = "pass True or False") -> bool:
-    """Refuse a string that means no, such as "false" from the environment: it is true."""
-    if flag and isinstance(flag, str):
-        word = parsing.clean(flag).lower()
-        if word in _MEANT_AS_FALSE or any(part in word for part in ("excl", "writ", "update")):
-            raise TypeError(f"{what}={flag!r} would count as true; pass True or False")
-        if word not in parsing.YES:
-            warn_of_slip(f"any string for {what} counts as true; {next_step}")
+    """Refuse a string that does not mean yes, such as "false" from the environment: it is true."""
+    if flag and isinstance(flag, str) and parsing.clean(flag).lower() not in parsing.YES:
+        raise TypeError(f"{what}={flag!r} would count as true; {next_step}")
     return bool(flag)
 
 
 def check_blocking(what: str, blocking: object) -> None:
-    """Warn of a timeout in the place of `blocking`, as in `get(5)`, which sets no limit."""
+    """Refuse a timeout in the place of `blocking`, as in `get(5)`, which would set no limit."""
     next_step = "pass True or False, and name other arguments, as in timeout=5"
     if isinstance(blocking, str):
         check_flag(what, blocking, next_step)
     elif blocking and (blocking != 1 or isinstance(blocking, float)):
-        warn_of_slip(f"the value for {what} only counts as true; {next_step}")
+        raise ValueError(f"{what}={blocking!r:.100} would count as true; {next_step}")
 
 
 def to_seconds(duration: Duration) -> float:
     if isinstance(duration, (float, int)):
         return duration
     if isinstance(duration, str):
+        if doubt := parsing.minutes_or_months(duration):
+            raise ValueError(f"{duration!r} {doubt}")
         try:
             return parsing.duration(duration, unit=None)
         except ValueError as error:  # `threading` raises TypeError for a string

@@ -6,7 +6,6 @@ import json
 import math
 import os
 import sys
-import warnings
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import click
 
 from ..config import parsing
-from ..config.slips import SlipWarning
 from ..default_endpoints import DEFAULT_ENDPOINT, default_endpoints
 from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
 from ..terminal import CONTROLS
@@ -67,23 +65,6 @@ def exported(variable: str, value: str) -> Iterator[None]:
             del os.environ[variable]
         else:
             os.environ[variable] = before
-
-
-@contextmanager
-def plain_warnings() -> Iterator[None]:
-    """Show a slip in a command's input without a line of our source."""
-    usual = warnings.formatwarning
-
-    def format_warning(message: Warning | str, *args: Any, **kwargs: Any) -> str:
-        if isinstance(message, SlipWarning):
-            return f"warning: {message}\n"
-        return usual(message, *args, **kwargs)
-
-    warnings.formatwarning = format_warning
-    try:
-        yield
-    finally:
-        warnings.formatwarning = usual
 
 
 def add_keys_option(command: click.Command) -> None:

@@ -15,13 +15,10 @@ from typing import TypeVar
 from urllib.parse import unquote
 
 from ...bus.zeromq.resolver import is_ip
-from .slips import warn_of_slip
 
 Word = TypeVar("Word", bound=str)
 
 YES, NO = ("1", "true", "yes", "y", "on"), ("0", "false", "no", "n", "off")
-CAPITAL_M = "M in a duration means minutes, not months; write m for minutes, or days as in 90d"
-
 PLACEHOLDER = "has a placeholder that was not replaced; give the value itself"
 
 _PLACEHOLDER = re.compile(
@@ -116,12 +113,10 @@ def size(text: str) -> int:
 
 def duration(text: str, unit: str | None = "s") -> float:
     """Seconds, from forms such as 50ms or 1m30s. A bare number is in `unit`, if there is one."""
-    folded = clean(text).casefold()
+    if doubt := minutes_or_months(text):
+        raise ValueError(doubt)
     with contextlib.suppress(KeyError, ValueError):
-        seconds = _seconds(folded, unit, _UNITS_S)
-        if has_capital_m(text):
-            warn_of_slip(CAPITAL_M)
-        return seconds
+        return _seconds(clean(text).casefold(), unit, _UNITS_S)
     raise ValueError(f"is not a duration, as in 50ms, 1.5s or 2m30s{hint_in_days(text)}")
 
 
@@ -135,6 +130,8 @@ def _seconds(text: str, unit: str | None, units_s: dict[str, float]) -> float:
 
 def hint_in_days(text: str) -> str:
     """The end of an error for a duration in weeks, months or years, and "" for other text."""
+    if doubt := minutes_or_months(text):
+        return f"; it {doubt}"
     folded = clean(text).casefold()
     with contextlib.suppress(KeyError, ValueError):
         days = _seconds(folded, None, _UNITS_S | _LONG_UNITS_S) / 86_400
@@ -143,12 +140,10 @@ def hint_in_days(text: str) -> str:
     return ""
 
 
-def has_capital_m(text: str) -> bool:
-    return "M" in text and re.search(r"[\d.\s]M(?![A-Za-z])", text) is not None
-
-
 def minutes_or_months(text: str) -> str:
-    """The error for 3M where months are plausible, or "". 1H30M and 3M30S leave no doubt."""
+    """The error for a duration such as 3M, or "". 1H30M and 3M30S leave no doubt."""
+    if "M" not in text:
+        return ""
     match = re.match(rf"({_NUMBER})\s*M(?![A-Za-z]|\s*{_NUMBER}\s*[sS])", clean(text))
     if match is None:
         return ""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import functools
-import logging
 import os
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
+
+from ..config.parsing import PLACEHOLDER, has_placeholder
 
 _URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
 _EXPECTED = "expected a URL like coterie://HOST:PORT,HOST:PORT/NAMESPACE?keys=FILE"
@@ -16,13 +16,11 @@ _SEVERAL_NODES = "To list several nodes, write coterie://HOST,HOST/NAMESPACE"
 _SLIPS = (
     (r"coterie:/", _SEVERAL_NODES),
     (r"[&=]", "To give options, put a ? before the first one"),
-    (r"^\s|\s$", "Remove the space or line break, unless other programs use this namespace"),
-    (r"^\d+/?$", "It is no database number as on Redis, so all programs must have the same one"),
+    (r"^\s|\s$", "Remove the space or line break"),
+    (r"\{\w*\}", "Replace the placeholder, as an f-string does"),
 )
 
 T = TypeVar("T")
-
-logger = logging.getLogger("coterie")
 
 
 class Url(NamedTuple):
@@ -48,10 +46,16 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
                 raise ValueError(f"the URL has the host {host!r}. {_SEVERAL_NODES}, without spaces")
             has_port = ":" in host.rpartition("]")[2]
             endpoints.append(f"tcp://{host}" if has_port else f"tcp://{host}:7001")
-        _warn_of_slips(namespace)
+        if has_placeholder(hosts) or has_placeholder(namespace):
+            raise ValueError(f"the URL {PLACEHOLDER}")
+        _refuse_slips(namespace)
         if namespace := unquote(namespace).strip("/"):
+            if prefix not in ("", f"{namespace}."):
+                raise ValueError(f"the URLs have different namespaces. {_SEVERAL_NODES}")
             prefix = f"{namespace}."
-        options.update(parse_qsl(query, keep_blank_values=True))
+        for name, value in parse_qsl(query, keep_blank_values=True):
+            if options.setdefault(name, value) != value:
+                raise ValueError(f"the URL has two values for the option {name!r}; remove one")
     if unknown := options.keys() - known_options:
         known = ", ".join(known_options)
         raise ValueError(f"unknown URL option {min(unknown)!r}; the options are {known}")
@@ -70,13 +74,14 @@ def _why_no_url(text: str) -> str:
     return ", but this one has a user or password; use ?keys=FILE" if "@" in rest else ""
 
 
-@functools.lru_cache(100)  # Each slip is logged once.
-def _warn_of_slips(path: str) -> None:
-    """Warn of a namespace that is probably a slip. It stays in use, because it may hold data."""
+def _refuse_slips(path: str) -> None:
+    """Refuse a namespace with a typing mistake, because no worker would read its queues."""
     for pattern, advice in _SLIPS:
         if re.search(pattern, path):
-            logger.warning("The URL's namespace is %r, and starts every name. %s", path, advice)
-            return
+            raise ValueError(
+                f"the URL's namespace would be {path!r}. {advice}. "
+                "To keep this namespace, percent-encode it"
+            )
 
 
 class WorkerUrl(NamedTuple):

@@ -83,26 +83,32 @@ def test_a_bad_option_is_named(option):
 
 
 @pytest.mark.parametrize(
-    ("url", "prefix", "advice"),
+    ("url", "prefix"),
     [
-        ("coterie://a/shop&lease=30", "shop&lease=30.", "put a ?"),
-        ("coterie://a/shop ", "shop .", "Remove the space"),
-        ("coterie://a/shop\n", "shop\n.", "line break"),
-        ("coterie://a/0", "0.", "no database number"),
-        ("coterie://a/shop,coterie://b/shop", "shop,coterie://b/shop.", "several nodes"),
-        ("coterie://a/shop2?lease=3", "shop2.", None),
-        ("coterie://a/shop;coterie://b/shop", "shop.", None),
+        ("coterie://a/shop%26lease%3D30", "shop&lease=30."),
+        ("coterie://a/shop%20", "shop ."),
+        ("coterie://a/0", "0."),
+        ("coterie://a/shop2?lease=3", "shop2."),
+        ("coterie://a/shop?lease=3;coterie://b/shop?lease=3", "shop."),
     ],
 )
-def test_a_slip_in_the_namespace_keeps_its_name_and_gets_one_warning(url, prefix, advice, caplog):
-    assert parse_worker_url(url).prefix == parse_worker_url(url).prefix == prefix
-    assert [advice in text for text in caplog.messages] == ([True] if advice else [])
+def test_an_unusual_namespace_that_is_no_slip_is_kept(url, prefix):
+    assert parse_worker_url(url).prefix == prefix
 
 
 @pytest.mark.parametrize(
     ("url", "cause"),
     [
         (None, "not NoneType"),
+        ("coterie://a/shop&lease=30", r"put a \?"),
+        ("coterie://a/shop ", "Remove the space"),
+        ("coterie://a/shop\n", "line break"),
+        ("coterie://a/shop,coterie://b/shop", "several nodes"),
+        ("coterie://a/shop;coterie://b/blog", "different namespaces"),
+        ("coterie://a/shop?lease=3&lease=30", "two values"),
+        ("coterie://a/${SITE}", "placeholder"),
+        ("coterie://a/shop-{stage}", "placeholder"),
+        ("coterie://$NODES/shop", "placeholder"),
         ("coterie://a, b/shop", "without spaces"),
         ("coterie://a,coterie://b", "several nodes"),
         (" coterie://a", "a space before"),

@@ -1,11 +1,10 @@
-"""A slip that gives a wrong result is refused with the next step. Any other works, and warns."""
+"""A slip is refused with the next step."""
 
 import ast
 import asyncio
 import enum
 import functools
 import sys
-import warnings
 from datetime import datetime
 from decimal import Decimal
 from unittest import mock
@@ -26,7 +25,11 @@ TYPE_ERRORS = {
     "await c.queue(name, codec='json').put_many(bytearray(b'ab'))": "single one in a list",
     "await queue.redrive(b'12')": "single one in a list",
     "await queue.ack_many('12')": "single one in a list",
+    "await cache.delete_many('4')": "single one in a list",
     # Misread as true
+    "await c.semaphore(name).acquire('5s')": "timeout=5",
+    "c.lock(name, shared='read')": "True or False",
+    "coterie.LocalCluster(keys='admin.keys')": "True or False",
     "await lock.acquire('false')": "True or False",
     "await c.queue(name, codec='json').put({'a': 1}, {'b': 2})": "put_many",
     "await queue.put(b'a', b'b')": "name other arguments",
@@ -53,6 +56,8 @@ TYPE_ERRORS = {
     "c.queue(name, codec=Codec)": "codec=Codec()",
     "c.cache(name, codec=mock.AsyncMock())": "plain functions",
     # Other types
+    "await cache.get_many([Own.KEY])": "must be a string",
+    "await cache.incr('k', Own.STEP)": "must be an integer",
     "c.queue(name, max_length='10k')": "write 10000",
     "c.queue(name, dead_retention='1w')": "write 7d",
     "c.condition(name)": "client.lock(name)",
@@ -88,31 +93,19 @@ VALUE_ERRORS = {
     "await queue.configure(dead_retention='1 M')": "write 1m or 30d",
     "await c.semaphore(name, 4).acquire(); await c.semaphore(name, 8).acquire()": "new name",
     "await c.barrier(name, 1).wait(); await c.barrier(name, 2).wait()": "new name",
-}
-WARNINGS = {
-    "assert await lock.acquire(5)": "timeout=5",
-    "assert await c.rlock(name).acquire(1.0)": "timeout=5",
-    "assert await c.semaphore(name).acquire('5s')": "timeout=5",
-    "assert await c.condition(lock).acquire(5)": "timeout=5",
-    "await queue.put(b'a'); assert (await queue.get(5)).body == b'a'": "timeout=5",
-    "await queue.put(b'a', 5); assert await queue.qsize() == 1": "timeout=5",
-    "t = c.topic(name); s = await t.subscribe(); await t.publish(b''); await s.get(5)": "timeout=5",
-    "assert c.lock(name, shared='read').mode == 'shared'": "True or False",
-    "assert (await c.transaction().lock(name, shared='shared')).mode == 'shared'": "True or False",
-    "coterie.LocalCluster(keys='admin.keys')": "True or False",
-    "assert await queue.put(b'', delay='1h', ttl='5m')": "add the delay",
-    "assert await queue.put_many([b''], delay=60, ttl=60)": "add the delay",
-    "await cache.set('4', b''); assert await cache.delete_many('4') == 1": "in a list",
-    "assert await cache.get_many('') == {}": "in a list",
-    "await cache.set('k', b''); assert await cache.get_many([Own.KEY]) == {Own.KEY: b''}": "str",
-    "assert await c.locks(Decimal('0.125')) == []": "str",
-    "assert await cache.incr('k', Own.STEP) == 2": "value",
-    "await cache.set('k', b'', ttl='3M'); assert 120 < await cache.ttl('k') <= 180": "minutes",
+    "await lock.acquire(5)": "timeout=5",
+    "await c.rlock(name).acquire(1.0)": "timeout=5",
+    "await c.condition(lock).acquire(5)": "timeout=5",
+    "await queue.get(5)": "timeout=5",
+    "await queue.put(b'a', 5)": "timeout=5",
+    "s = await c.topic(name).subscribe(); await s.get(5)": "timeout=5",
+    "await queue.put(b'', delay='1h', ttl='5m')": "add the delay",
+    "await queue.put_many([b''], delay=60, ttl=60)": "add the delay",
+    "await cache.set('k', b'', ttl='3M')": "write 3m or 90d",
     "await c.barrier(name, 1).wait('1M')": "minutes",
     "await c.semaphore(name).acquire(timeout='1M')": "minutes",
     "await c.transaction().lock_all([name], timeout='1M')": "minutes",
     "await c.election(name).campaign(timeout='1M')": "minutes",
-    "c.queue(name, dead_retention='1H30M')": "minutes",
 }
 NEED_THE_ASYNC_CLIENT = [
     "await queue.consume(coroutine).stop()",
@@ -124,6 +117,7 @@ NEED_THE_ASYNC_CLIENT = [
     "assert await c.condition(lock).wait_for(lambda: coroutine(), 0) is False",
 ]
 STILL_WORK = [
+    "await cache.set('k', b'', ttl='1H30M'); assert 5_000 < await cache.ttl('k') <= 5_400",
     "assert await queue.peek(1e6) == await queue.dead_letters(float('inf')) == []",
     "assert await lock.acquire(1) and not await lock.acquire(0)",
     "assert c.lock(name, shared='1').mode == c.lock(name, shared=1).mode == 'shared'",
@@ -209,21 +203,6 @@ def test_a_slip_is_refused_with_the_next_step(run, api, line):
     assert (TYPE_ERRORS | VALUE_ERRORS)[line] in str(raised.value)
 
 
-@pytest.mark.parametrize("api", ["sync", "async"])
-@pytest.mark.parametrize("line", WARNINGS)
-def test_what_only_looks_like_a_slip_works_and_warns_at_its_line(run, api, line):
-    with pytest.warns(RuntimeWarning, match=WARNINGS[line]) as caught:
-        run(api, line)
-    assert {one.filename for one in caught if WARNINGS[line] in str(one.message)} == {line}
-
-
-def test_a_line_warns_once_whatever_its_values(client, name):
-    with warnings.catch_warnings(record=True, action="default") as caught:
-        for seconds in (2, 3, 4):
-            client.queue(name).put(b"", seconds)
-    assert sum("timeout=5" in str(one.message) for one in caught) == 1
-
-
 @pytest.mark.parametrize("line", NEED_THE_ASYNC_CLIENT)
 def test_only_the_async_client_takes_a_coroutine_function(run, line):
     run("async", line)
@@ -232,7 +211,6 @@ def test_only_the_async_client_takes_a_coroutine_function(run, line):
 
 
 @pytest.mark.parametrize("api", ["sync", "async"])
-@pytest.mark.filterwarnings("error::coterie.clients.config.slips.SlipWarning")
 @pytest.mark.parametrize("line", STILL_WORK)
 def test_an_unusual_argument_that_works_is_accepted(run, api, line):
     run(api, line)

@@ -8,7 +8,6 @@ import uuid
 import pytest
 
 from coterie.clients.cli import common
-from coterie.clients.config.parsing import CAPITAL_M
 
 from support.processes import coterie
 
@@ -34,8 +33,8 @@ def test_a_terminal_gets_no_control_characters(monkeypatch):
     assert as_json.isprintable() and json.loads(as_json) == text
 
 
-def test_a_command_warns_of_a_capital_m_in_one_line(cluster, queue, tmp_path):
+def test_a_command_refuses_a_capital_m(cluster, queue, tmp_path):
     options = ("--delay", "3M", "--endpoints", cluster.endpoints[0])
     done = coterie("queue", "put", queue.name, "job", *options, cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, f"warning: {CAPITAL_M}\n")
-    assert queue.stats()["delayed"] == 1
+    assert done.returncode == 64 and "write 3m or 90d" in done.stderr
+    assert queue.stats()["delayed"] == 0

@@ -153,10 +153,10 @@ def test_a_refusal_shows_a_spelling_that_works(run, queue, capsys, option, typed
 
 
 @pytest.mark.parametrize(("method", "path"), [("POST", "/queue/{}"), ("PUT", "/cache/{}/k")])
-def test_http_warns_of_a_capital_m_and_spells_out_weeks(cluster, queue, method, path):
+def test_http_spells_out_months_and_weeks(cluster, queue, method, path):
     def send(ttl):
         return http_request(cluster.http[0], method, f"{path.format(queue.name)}?ttl={ttl}", b"x")
 
-    assert "minutes, not months" in send("3M").headers["warning"]
-    assert "warning" not in send("3Min").headers
+    assert b"write 3m or 90d" in send("3M").body
+    assert send("3Min").status < 300
     assert b"write 7d" in send("1w").body
