@@ -79,13 +79,17 @@ class Connection:
             breaker.open(cause)
 
 
-_connection = functools.lru_cache(16)(Connection)
+@functools.lru_cache(16)
+def _connection(endpoints: str | None, _default: str | None, **options: Any) -> Connection:
+    """`_default` is only part of the key, so that a new value of the variable takes effect."""
+    return Connection(endpoints, **options)
 
 
 def open_connection(endpoints: str | None, options: Mapping[str, Any]) -> Connection:
     """Return the process's connection for these endpoints and client options."""
+    own = {name: options[name] for name in CLIENT_OPTIONS if name in options}
     with _opening:
-        return _connection(endpoints, **{n: options[n] for n in CLIENT_OPTIONS if n in options})
+        return _connection(endpoints, endpoints or os.environ.get("COTERIE_ENDPOINTS"), **own)
 
 
 def open_cache(
@@ -111,7 +115,5 @@ def open_cache(
             endpoints.append(part)
     if prefix:
         options["name"] = prefix + options["name"]
-    connection = open_connection(
-        ",".join(filter(None, endpoints)) or os.environ.get("COTERIE_ENDPOINTS") or None, options
-    )
+    connection = open_connection(",".join(filter(None, endpoints)) or None, options)
     return connection.cache({name: options[name] for name in CACHE_OPTIONS if name in options})

@@ -6,9 +6,8 @@ import secrets
 import sys
 import warnings
 from collections.abc import Callable
-from typing import Any, ClassVar
-
-from msgspec.structs import replace
+from typing import Any
+from weakref import WeakSet
 
 from ..assembly import BUILTIN
 from ..core.plugin import ClientPlugin
@@ -24,19 +23,18 @@ COPIES_MAX = 16
 
 _copies: dict[bytes, Handle] = {}
 """Recently unpickled clients, so that a pool worker connects once and not once per task."""
+with_default_endpoints: WeakSet[Handle] = WeakSet()
+"""The clients that were given no endpoints, for `redirection.py`."""
 
 
 class Handle:
     """A `Channel` shared by a client and its named objects. The loop and its thread do not refer to
     it, so it is collected with the last of them."""
 
-    test_cluster: ClassVar[Settings | None] = None
-    """Set by the pytest fixture, because a module-level client has read the environment before."""
-
     def __init__(self, settings: Settings, blocking: bool, host: Host = REAL_HOST) -> None:
         self._id = secrets.token_bytes(16)
-        self._settings = settings
-        self._made_during = self.test_cluster
+        self.settings = settings
+        """The driver gets them at the next `enter` while it is not connected."""
         self.driver = Driver(settings, BUILTIN, host)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
@@ -47,6 +45,8 @@ class Handle:
         self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
         self.caller, self.set_deadline = channel.caller, channel.set_deadline
         self.submit_later, self.now = channel.submit_later, channel.now
+        if settings.has_default_endpoints:
+            with_default_endpoints.add(self)
 
     @property
     def closed(self) -> bool:
@@ -58,18 +58,16 @@ class Handle:
         if self.closed:
             (self.thread or self.driver).reopen()
         if self.driver.core is None:
-            own, test = self._settings, self.test_cluster
-            if test is not None and test is not self._made_during and own.has_default_endpoints:
-                own = replace(own, endpoints=test.endpoints, keys=test.keys)
-            if own.endpoints != self.driver.settings.endpoints:
+            if self.settings.endpoints != self.driver.settings.endpoints:
                 self.driver.recalled = LastSeen()
-            self.driver.settings = own
+            self.driver.settings = self.settings
 
     def __reduce__(self) -> tuple[Any, ...]:
         added = [kind for kind in list(self.driver.kinds.values()) if kind not in BUILTIN]
-        arguments = self._id, self.driver.settings, self.thread is not None, *added
-        # A dict of built-in types, which a release without `__setstate__` can load too.
-        return _copy, arguments, {"last_seen": tuple(self.driver.last_seen())}
+        arguments = self._id, self.settings, self.thread is not None, *added
+        is_moving = self.settings is not self.driver.settings
+        last_seen = LastSeen() if is_moving else self.driver.last_seen()
+        return _copy, arguments, {"last_seen": tuple(last_seen)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.driver.recalled = LastSeen(*state["last_seen"])
@@ -91,7 +89,7 @@ def _copy(
     original: bytes, settings: Settings, blocking: bool, *added: type[ClientPlugin]
 ) -> Handle:
     handle = _copies.pop(original, None)
-    if handle is None or handle.closed:
+    if handle is None or handle.closed or handle.settings.endpoints != settings.endpoints:
         handle = Handle(settings, blocking)
     handle.driver.kinds |= {kind.plugin: kind for kind in added}
     _copies[original] = handle

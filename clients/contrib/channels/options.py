@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -35,4 +34,4 @@ def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dic
             options |= url.options
         else:  # The value may hold a password.
             raise ValueError("hosts: give coterie://HOST:PORT, tcp://HOST:PORT or (HOST, PORT)")
-    return ",".join(endpoints) or os.environ.get("COTERIE_ENDPOINTS") or None, namespace, options
+    return ",".join(endpoints) or None, namespace, options
