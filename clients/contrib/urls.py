@@ -8,8 +8,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
-from ..config.parsing import PLACEHOLDER, has_placeholder
-
 _URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
 _EXPECTED = "expected a URL like coterie://HOST:PORT,HOST:PORT/NAMESPACE?keys=FILE"
 _SEVERAL_NODES = "To list several nodes, write coterie://HOST,HOST/NAMESPACE"
@@ -17,7 +15,7 @@ _SLIPS = (
     (r"coterie:/", _SEVERAL_NODES),
     (r"[&=]", "To give options, put a ? before the first one"),
     (r"^\s|\s$", "Remove the space or line break"),
-    (r"\{\w*\}", "Replace the placeholder, as an f-string does"),
+    (r"\$[({A-Za-z_]|%\(|\{.*\}|<.*>", "Replace the placeholder with its value"),
 )
 
 T = TypeVar("T")
@@ -46,8 +44,6 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
                 raise ValueError(f"the URL has the host {host!r}. {_SEVERAL_NODES}, without spaces")
             has_port = ":" in host.rpartition("]")[2]
             endpoints.append(f"tcp://{host}" if has_port else f"tcp://{host}:7001")
-        if has_placeholder(hosts) or has_placeholder(namespace):
-            raise ValueError(f"the URL {PLACEHOLDER}")
         _refuse_slips(namespace)
         if namespace := unquote(namespace).strip("/"):
             if prefix not in ("", f"{namespace}."):

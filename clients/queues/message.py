@@ -122,12 +122,6 @@ class BaseMessage:
     def __repr__(self) -> str:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
 
-    def _is_lease_certain(self) -> bool:
-        """Whether no other worker can have the message now, as far as this client has been told."""
-        lease = self._lease
-        until = max(min(lease.expires_at, lease.certain_until), lease.receipt.extended_until)
-        return self._channel.now() < until
-
     def _keep(self) -> None:
         """Have the client extend the lease until the message is settled."""
         if self._worker is None and not self._lease.receipt.auto_extend:

@@ -108,7 +108,7 @@ def test_an_unusual_namespace_that_is_no_slip_is_kept(url, prefix):
         ("coterie://a/shop?lease=3&lease=30", "two values"),
         ("coterie://a/${SITE}", "placeholder"),
         ("coterie://a/shop-{stage}", "placeholder"),
-        ("coterie://$NODES/shop", "placeholder"),
+        ("coterie://a/$SITE", "placeholder"),
         ("coterie://a, b/shop", "without spaces"),
         ("coterie://a,coterie://b", "several nodes"),
         (" coterie://a", "a space before"),
