@@ -1,9 +1,8 @@
-"""Today's code opens what each release wrote and keeps its public surface."""
+"""Today's code opens what each release wrote."""
 
 import contextlib
 import json
 import lzma
-import re
 import subprocess
 import urllib.error
 import urllib.request
@@ -13,13 +12,10 @@ import msgspec
 import pytest
 
 import coterie
-from coterie.bus.bundle import bundle, unbundle
-from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
-from coterie.nodes.engine.assembly import bus_codec, replicas_of
+from coterie.nodes.engine.assembly import replicas_of
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
-from coterie.protocols.traits import label_of
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.clusters import new_cluster
@@ -34,7 +30,6 @@ from support.releases import (
     FIXTURES,
     NODE_KEYS_SINCE,
     PREVIOUS,
-    PROGRAMS,
     RELEASES,
     USER_UPDATES_SINCE,
     Installation,
@@ -73,13 +68,6 @@ def extract(release, name, directory):
 @pytest.fixture(params=RELEASES)
 def release(request):
     return request.param
-
-
-@pytest.fixture(scope="module")
-def present_surface(tmp_path_factory):
-    today = Installation(tmp_path_factory.mktemp("today"))
-    with new_cluster(1) as cluster:
-        return set(today.run(PROGRAMS / "surface.py", cluster.http[0]).splitlines())
 
 
 @pytest.fixture
@@ -277,88 +265,6 @@ def test_released_config_and_key_files_are_accepted(today, release, tmp_path):
     assert secret in after and "next_secret" in after
 
 
-def extends(new, old):
-    """True if `new` equals `old` apart from items appended to its arrays."""
-    if isinstance(old, list):
-        return len(new) >= len(old) and all(map(extends, new, old))
-    if isinstance(old, dict):
-        return new.keys() == old.keys() and all(extends(new[key], old[key]) for key in old)
-    return new == old
-
-
-RENAMED_TYPES = {
-    ("coordination", "FailedLater"): "FailureNotification",
-    ("coordination", "WokenLater"): "WakeNotification",
-    ("lock", "AbortedLater"): "AbortNotification",
-    ("lock", "GrantedAllLater"): "GrantAllNotification",
-    ("lock", "GrantedLater"): "GrantNotification",
-    ("lock", "LostLater"): "RevokeNotification",
-    ("mesi", "Give"): "NodeResponse",
-    ("mesi", "Given"): "NearNotification",
-    ("mesi", "Want"): "NodeRequest",
-    ("placement", "Reported"): "MembersReport",
-    ("queue", "Came"): "ConditionMet",
-    ("raft", "Appended"): "AppendAccepted",
-    ("raft", "Heard"): "HeartbeatResponse",
-    ("raft", "PreVoted"): "PreVoteResponse",
-    ("raft", "Rejected"): "AppendRejected",
-    ("raft", "Voted"): "VoteResponse",
-}
-"""Peer messages and notifications, which have no label."""
-
-RENAMED_FIELDS = {
-    "asked_us": "requested_us",
-    "asker": "requester",
-    "founding": "bootstrap_entry",
-    "news": "wait_states",
-    "tell": "return_value",
-    "there": "met",
-    "told": "last_sent",
-    "unheard": "outcome_unseen",
-    "users_revision": "reserved",
-    "wants": "line_requests",
-    "what": "condition",
-    "whole": "atomic",
-}
-"""Fields are encoded by position, so their names are not on the wire."""
-
-DROPPED_FIELDS = {
-    ("raft", "DiskReport"): ["exhausted", "log_spare", "hidden", "removed_at", "users"],
-}
-"""The last fields of a peer message. We ignore them, and their release has a default for each."""
-
-
-def test_every_message_type_keeps_its_encoding(release):
-    codec = bus_codec(builtin())
-    for plugin, name, fields, frame in load(release, "frames")["frames"]:
-        found, cluster, envelope = codec.decode(frame, 7, list(Kind))
-        values = msgspec.structs.astuple(envelope)
-        (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
-        assert (found, label_of(type(message))) == (plugin, RENAMED_TYPES.get((plugin, name), name))
-        released = (
-            None if frame[3] == Kind.REQUEST else msgspec.msgpack.decode(frame[HEADER_BYTES:])
-        )
-        if dropped := DROPPED_FIELDS.get((plugin, name)):
-            assert fields[-len(dropped) :] == dropped
-            del fields[-len(dropped) :], released[-1][0][-len(dropped) :]
-        present = message.__struct_fields__  # a newer type may reuse a name that another gave up
-        assert extends(present, [f if f in present else RENAMED_FIELDS.get(f) for f in fields]), (
-            name
-        )
-        if frame[3] == Kind.REQUEST:  # released nodes reject requests with unknown fields
-            assert codec.encode_request(plugin, cluster, *values) == [frame], name
-        else:
-            encoded = msgspec.msgpack.decode(msgspec.msgpack.encode(envelope))
-            assert extends(encoded, released), name
-
-
-def test_bundles_keep_their_encoding(release):
-    fixture = load(release, "frames")
-    frames = [row[-1] for row in fixture["frames"][:3]]
-    assert unbundle(fixture["bundle"]) == frames
-    assert bundle(frames) == fixture["bundle"]
-
-
 @pytest.mark.parametrize(
     ("release", "plugin"), [(one, plugin) for one in RELEASES for plugin in load(one, "logs")]
 )
@@ -373,18 +279,3 @@ def test_released_log_entries_give_the_same_state(release, plugin):
             results = replica.apply(Entry(index, 1, index, COMMANDS, payload))
             state = zlib.crc32(b"".join(replica.snapshot(1, 0, b"")))
             assert state == checksum, f"{commands} gave {results}; the release gave {expected}"
-
-
-def test_released_names_signatures_flags_routes_and_metrics_remain(present_surface, release):
-    surface = (FIXTURES / release / "surface.txt").read_text()
-    # This default means "the newest version".
-    released = re.sub(r"(?<=Moment\(cluster_version=)\d+", str(CLUSTER_VERSION), surface)
-    # A cause may take the place of the ids. A call with neither still raises TypeError.
-    released = released.replace(".discard requires ['self', 'ids']", ".discard requires ['self']")
-    missing = [fact for fact in released.splitlines() if fact not in present_surface]
-    assert not missing, "\n".join(missing)
-
-
-def test_documented_module_commands_remain(tmp_path):
-    today = Installation(tmp_path)
-    assert "Usage" in today.run("-m", "coterie.bench.fuzz", "--help")

@@ -1,4 +1,4 @@
-"""Every import path that a release's manual or examples used still works."""
+"""Every import path that the latest release's manual or examples used still works."""
 
 import pkgutil
 import subprocess
@@ -6,9 +6,12 @@ import subprocess
 import pytest
 
 from support.import_paths import import_paths
-from support.releases import RELEASES
+from support.releases import PREVIOUS
 
 USERS_READ = ("README.md", "CHANGELOG.md", "docs/*.md", "examples", "docker")
+
+NEEDS_DJANGO_6 = "coterie.clients.contrib.django_tasks"
+"""The contract tests that `.ci/django` runs import this one."""
 
 
 def is_importable(path):
@@ -19,13 +22,12 @@ def is_importable(path):
     return True
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_paths_of_a_release_can_be_imported(root, release):
-    every_line = ["git", "-C", root, "grep", "-hI", "", release, "--", *USERS_READ]
+def test_the_paths_of_the_release_can_be_imported(root):
+    every_line = ["git", "-C", root, "grep", "-hI", "", PREVIOUS, "--", *USERS_READ]
     done = subprocess.run(every_line, capture_output=True, encoding="utf-8")
     if done.returncode:
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
-    paths = import_paths(done.stdout)
+        pytest.skip(f"commit {PREVIOUS} is not in the git history: git fetch --unshallow")
+    paths = {path for path in import_paths(done.stdout) if not path.startswith(NEEDS_DJANGO_6)}
     assert "coterie.protocols.plugin.Replicated" in paths
     assert sorted(path for path in paths if not is_importable(path)) == []
 

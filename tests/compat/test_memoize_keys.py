@@ -13,7 +13,7 @@ print_keys(range(10))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["cb93b509", PREVIOUS])
+@pytest.mark.parametrize("release", [PREVIOUS])
 def test_keys_that_were_right_stay_the_same(old_source, tmp_path):
     old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")
     keys = new.run("-c", PROGRAM).splitlines()

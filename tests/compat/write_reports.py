@@ -20,12 +20,11 @@ import coterie
 from coterie.nodes.admin.probe import NodeProbe
 from coterie.nodes.admin.status import collect
 from coterie.protocols.session.messages import Describe, Locate
-from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.mixed_nodes import Nodes
 from support.processes import until
 from support.recorded_reports import RESPONSES, UNRELEASED, load, outputs, save
-from support.releases import NODE_KEYS_SINCE, RELEASES, Installation, export_release
+from support.releases import Installation, export_release
 
 ZONES = "abca"
 FAULTS = {
@@ -71,22 +70,18 @@ def with_faults(healthy: dict) -> dict:
 
 
 def record(release: str, directory: Path, stack: contextlib.ExitStack) -> dict:
-    version = RELEASES.get(release, CLUSTER_VERSION)
     installation = today = Installation(directory / "today")
     if release != UNRELEASED:
         (directory / "source").mkdir()
         assert export_release(directory / "source", release)
         installation = Installation(directory / "released", directory / "source")
     nodes = stack.enter_context(contextlib.closing(Nodes(directory, len(ZONES))))
-    if version >= NODE_KEYS_SINCE:
-        nodes.create_keys(installation)
-    if version >= 8:
-        installation.env["COTERIE_REPAIR_AFTER"] = "8"
+    nodes.create_keys(installation)
+    installation.env["COTERIE_REPAIR_AFTER"] = "8"
     scenes = {}
 
     def start(n, installation):
-        if version >= 7:
-            installation.env["COTERIE_ZONE"] = ZONES[n]
+        installation.env["COTERIE_ZONE"] = ZONES[n]
         nodes.start(n, installation)
 
     def take(name, condition):
@@ -103,23 +98,19 @@ def record(release: str, directory: Path, stack: contextlib.ExitStack) -> dict:
         client.queue("jobs").put(bytes(200_000))
         client.queue("mail").put(b"hello")
         client.cache("prices").set("tea", b"1")
-        with contextlib.ExitStack() as subscriptions:
-            with contextlib.suppress(coterie.Unsupported):
-                subscriptions.enter_context(client.topic("news").subscribe())
+        with client.topic("news").subscribe():
             history_at = time.monotonic() + 6
             take("healthy", lambda status: is_whole(status) and time.monotonic() > history_at)
     scenes["edited faults"] = with_faults(scenes["healthy"])
-    if version >= NODE_KEYS_SINCE:
-        key = directory / "ann.key"
-        installation.run(
-            "-m", "coterie", "user", "add", "ann", "--allow", "queue:mail:read",
-            "--keys", nodes.keys, "--out", key,
-        )  # fmt: skip
-        scenes["read by a user"] = take_scene(nodes.endpoints, key)
+    key = directory / "ann.key"
+    installation.run(
+        "-m", "coterie", "user", "add", "ann", "--allow", "queue:mail:read",
+        "--keys", nodes.keys, "--out", key,
+    )  # fmt: skip
+    scenes["read by a user"] = take_scene(nodes.endpoints, key)
     nodes.kill(3)
     take("a node is down", lambda status: status.ok)
-    if version >= 8:
-        take("a member is dead", lambda status: status.dead and is_whole(status))
+    take("a member is dead", lambda status: status.dead and is_whole(status))
     start(3, today)
     take("mixed releases", lambda status: status.responding == 4 and is_whole(status))
     nodes.kill(3)

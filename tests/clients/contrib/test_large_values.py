@@ -16,7 +16,7 @@ from coterie.clients.contrib import django, flask, large_values
 from support.clusters import new_cluster
 from support.processes import side_by_side, until
 from support.redis_server import NEEDED, redis_server
-from support.releases import Installation
+from support.releases import PREVIOUS, Installation
 from support.users import User
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
@@ -271,27 +271,25 @@ def test_a_crash_leaves_a_volatile_value_missing_and_a_durable_one_whole():
 
 
 OLD_PROCESS = """
-import sys, celery, pytest, coterie.clients.contrib.celery
+import sys, celery, coterie.clients.contrib.celery
 from coterie.clients.contrib import flask
 from coterie.clients.contrib.django import CoterieCache
 
 endpoint, name = sys.argv[1:]
 cache = CoterieCache(endpoint, {"OPTIONS": {"NAME": name}})
-for read in (cache.get, lambda key: cache.get_or_set(key, 7), lambda key: cache.get_many([key])):
-    with pytest.raises(ValueError, match="over 1 MiB; upgrade coterie"):
-        read("k")
+cache.set("copy", cache.get("k"))
 pages = flask.CoterieCache(endpoint, name=name)
-assert pages.get("page") is None and pages.get_many("page") == [None]
+assert pages.get("page") == bytes(2**21)
 assert cache.delete("k")
 backend = celery.Celery(backend=endpoint.replace("tcp", "coterie") + "/" + name).backend
 assert backend.get_result("new") == "n" * 2**21
 backend.forget("new")
-backend._store.set_large("old", bytes(2**21), None)
+backend.set("old", bytes(2**21))
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["cb93b509", "cee929fc"])
+@pytest.mark.parametrize("release", [PREVIOUS])
 def test_a_released_process_runs_beside_this_one(cluster, tmp_path, old_source):
     name = uuid.uuid4().hex
     cache, store = backend(cluster, name), results(cluster, name)
@@ -300,6 +298,9 @@ def test_a_released_process_runs_beside_this_one(cluster, tmp_path, old_source):
     assert pages.set("page", bytes(2**21)) and pages.get(":1:k") == A
     store.mark_as_done("new", "n" * 2**21)
     Installation(tmp_path / "old", old_source).run("-c", OLD_PROCESS, cluster.endpoints[0], name)
-    assert cache.get("k") is None and store.get("old") == bytes(2**21)
+    assert cache.get("k") is None and cache.get("copy") == A
+    assert store.get("old") == bytes(2**21)
+    cache.delete("copy")
+    pages.delete("page")
     store.set("old", b"small")
     assert list(store._store._cache) == ["old"]

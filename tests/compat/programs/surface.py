@@ -88,7 +88,7 @@ def surface(base):
     plugin = importlib.import_module("coterie.protocols.plugin")
     errors = importlib.import_module("coterie.protocols.errors")
     yield from api(coterie, coterie.__all__)
-    yield from api(plugin, [*plugin.__all__, "answers"])
+    yield from api(plugin, plugin.__all__)
     yield from (f"code {code.name} {code.value} {errors.KINDS[code]}" for code in errors.Code)
     yield from commands("coterie", cli)
     yield from http(base)

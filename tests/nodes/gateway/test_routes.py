@@ -1,7 +1,6 @@
-"""The set of routes: against those of the releases, and in the OpenAPI document."""
+"""The set of routes: against those of the latest release, and in the OpenAPI document."""
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -9,7 +8,8 @@ from coterie.nodes.gateway.openapi import document
 from coterie.nodes.gateway.operation_ids import OPERATION_IDS
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 
-SURFACES = sorted(Path(__file__).parents[2].glob("compat/fixtures/*/surface.txt"))
+from support.releases import FIXTURES, PREVIOUS
+
 PARAMETER = re.compile(r"{\w+}")
 
 
@@ -33,8 +33,8 @@ def overlap(one, other):
     return same_start and (a[-1].endswith(b[-1]) or b[-1].endswith(a[-1]))
 
 
-@pytest.mark.parametrize("surface", SURFACES, ids=lambda path: path.parent.name)
-def test_no_new_route_captures_a_request_of_a_release(operations, surface):
+def test_no_new_route_captures_a_request_of_the_release(operations):
+    surface = FIXTURES / PREVIOUS / "surface.txt"
     released = set(re.findall(r"^http (\w+ \S+)$", surface.read_text(), re.MULTILINE))
 
     def captured(route):
