@@ -30,8 +30,8 @@ from .locks.lock import AsyncLock
 from .locks.rlock import AsyncRLock
 from .locks.semaphore import AsyncSemaphore
 from .locks.transaction import AsyncTransaction, run
-from .queues.queue import AsyncQueue, checks_given_settings
-from .queues.requests import OnFull, settings_of
+from .queues.queue import AsyncQueue, passes_given_settings
+from .queues.requests import OnFull
 from .queues.views import all_queues, replicas
 from .runtime import forks
 from .runtime.channel import Channel, on_loop
@@ -165,7 +165,7 @@ class AsyncClient:
         """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
         return AsyncClusterFence(self._channel, name)
 
-    @checks_given_settings
+    @passes_given_settings
     def queue(
         self,
         name: str,
@@ -179,10 +179,7 @@ class AsyncClient:
         codec: Codec = None,
     ) -> AsyncQueue:
         """Return a durable queue. See `Client.queue` for the settings."""
-        defaults = settings_of(
-            visibility, max_deliveries, max_length, max_bytes, on_full, dead_retention
-        )
-        return AsyncQueue(self._channel, name, defaults, codec=codec)
+        return AsyncQueue(self._channel, name, codec=codec)
 
     @on_loop()
     async def queues(self) -> list[dict[str, Any]]:

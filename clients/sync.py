@@ -25,8 +25,8 @@ from .locks.lock import AsyncLock, Lock
 from .locks.rlock import RLock
 from .locks.semaphore import Semaphore
 from .locks.transaction import AsyncTransaction, Transaction, run_blocking
-from .queues.queue import Queue, checks_given_settings
-from .queues.requests import OnFull, settings_of
+from .queues.queue import Queue, passes_given_settings
+from .queues.requests import OnFull
 from .runtime.channel import Channel
 from .runtime.handle import Handle
 from .runtime.interrupts import guarded
@@ -214,7 +214,7 @@ class Client:
         )
         return Cache(self._channel, impl)
 
-    @checks_given_settings
+    @passes_given_settings
     def queue(
         self,
         name: str,
@@ -229,8 +229,8 @@ class Client:
     ) -> Queue:
         """Return a durable queue.
 
-        The first use of the name stores the settings; `Queue.configure` changes them. If one that
-        is given here differs from the stored one, the first put or get logs a warning.
+        A setting that you pass takes effect for all clients at the first put or receive, unless
+        `Queue.configure` has set it. One that you leave out keeps its value.
 
         Args:
             name: The queue's name.
@@ -239,13 +239,10 @@ class Client:
             max_length: Limit on the number of ready and delayed messages.
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
-            dead_retention: Seconds after which a dead letter is deleted. Needs cluster version 4.
+            dead_retention: Seconds after which a dead letter is deleted.
             codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.
         """
-        defaults = settings_of(
-            visibility, max_deliveries, max_length, max_bytes, on_full, dead_retention
-        )
-        return Queue(self._channel, name, defaults, codec=codec)
+        return Queue(self._channel, name, codec=codec)
 
     def topic(self, name: str, *, codec: Codec = None) -> Topic:
         """Return a publish/subscribe topic. It needs cluster version 4.

@@ -247,8 +247,8 @@ def stats(name: str, as_json: bool) -> None:
     if as_json:
         echo_json(shown)
         return
-    settings = shown.pop("settings")
-    _echo_values({**shown, **settings})
+    settings, configured = shown.pop("settings"), shown.pop("configured")
+    _echo_values({**shown, **settings, "configured": " ".join(configured) or None})
 
 
 def _echo_values(values: Mapping[str, Any]) -> None:
@@ -304,10 +304,21 @@ def _count(text: str) -> int:
     metavar="S",
     help="Limit on how long dead letters are kept.",
 )
+@click.option(
+    "--reset",
+    multiple=True,
+    metavar="SETTING",
+    help="Let programs choose this setting again. May be repeated.",
+)
 @click.option("--create", is_flag=True, help="Create the queue if it does not exist.")
 @json_option("Print a JSON object.")
-def configure(name: str, create: bool, as_json: bool, **options: Any) -> None:
-    """Change the given settings of the queue NAME and print all. `none` removes a limit."""
+def configure(
+    name: str, reset: tuple[str, ...], create: bool, as_json: bool, **options: Any
+) -> None:
+    """Change the given settings of the queue NAME and print all. `none` removes a limit.
+
+    These values outrank those that programs pass, until you --reset them.
+    """
     from ...protocols.queue.admission import COUNT_MAX
 
     source, default = click.get_current_context().get_parameter_source, ParameterSource.DEFAULT
@@ -315,9 +326,12 @@ def configure(name: str, create: bool, as_json: bool, **options: Any) -> None:
     for key in ("max_deliveries", "max_length", "max_bytes"):
         if (given.get(key) or 0) > COUNT_MAX:
             raise WrongUsage(f"{key} must be at most {COUNT_MAX}")
+    names = [text.replace("-", "_") for text in reset]
+    if unknown := [one for one in names if one not in options]:
+        raise WrongUsage(f"--reset takes one of {', '.join(options)}, not {unknown[0]!r}")
     with opened(name) if create else existing(name, ", and --create creates it") as found:
-        if given or create:
-            found.configure(**given)
+        if given or names or create:
+            found.configure(reset=names, **given)
         settings = found.stats()["settings"]
     (echo_json if as_json else _echo_values)(settings)
 

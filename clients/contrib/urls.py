@@ -80,6 +80,9 @@ def _refuse_slips(path: str) -> None:
             )
 
 
+LEASE_S = 10
+
+
 class WorkerUrl(NamedTuple):
     """What the URL of a task queue selects."""
 
@@ -87,15 +90,24 @@ class WorkerUrl(NamedTuple):
     client: dict[str, Any]
     """The arguments of a client."""
     queue: dict[str, Any]
-    """The settings of a queue. Those that are left out are the operator's to choose."""
+    """The settings of a queue that the URL names."""
+
+    @property
+    def lease_s(self) -> int:
+        return int(self.queue.get("visibility", LEASE_S))
 
 
 def parse_worker_url(url: str) -> WorkerUrl:
     """Parse a URL with the options that Celery's has. Raises ValueError."""
     endpoints, prefix, options = parse_url(url, ("keys", "lease", "max_deliveries"))
-    lease_s = whole_number(options, "lease", "seconds", 3600) or 10
-    client = {"endpoints": endpoints or None, "keys": options.get("keys"), "session_ttl": lease_s}
-    queue = {"visibility": lease_s}
+    lease_s = whole_number(options, "lease", "seconds", 3600)
+    session_ttl = lease_s or LEASE_S
+    client = {
+        "endpoints": endpoints or None,
+        "keys": options.get("keys"),
+        "session_ttl": session_ttl,
+    }
+    queue = {"visibility": lease_s} if lease_s else {}
     if limit := whole_number(options, "max_deliveries", "deliveries", 1_000_000):
         queue["max_deliveries"] = limit
     return WorkerUrl(prefix, client, queue)

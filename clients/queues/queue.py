@@ -20,8 +20,10 @@ from ...protocols.queue.messages import (
     ACK,
     CauseCounts,
     Configure,
+    ConfigureSettings,
     CountCauses,
     Counted,
+    Declaration,
     Declared,
     DeleteQueue,
     Discard,
@@ -40,21 +42,22 @@ from ...protocols.queue.messages import (
     Row,
     Settlement,
 )
+from ...protocols.queue.settings import Sources, with_values
 from ..arguments import Duration, check_flag, check_integer, check_many, check_name, wait_of
 from ..callbacks import keywords_only
 from ..codecs import Codec, encoder_of
 from ..core.core import Call
+from ..core.queues.declarations import Defaults, PassedSettings, declare_operation
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import (
+    DEFAULT_SETTINGS,
+    FIELDS,
     PLUGIN,
-    FullSettings,
     JoinRequest,
     PutRequest,
     SettleRequest,
     Subscription,
-    declaration,
     is_missing,
-    settings_dict,
 )
 from ..errors import Full, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
@@ -67,6 +70,7 @@ from .requests import (
     PutOptions,
     check_deliverable,
     check_one_body,
+    field_of,
     make_receiver,
     make_row,
     make_rows,
@@ -79,21 +83,20 @@ REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
 ID_MAX = 2**63 - 1
 OTHER_CAUSES = "other"
-SETTING_NAMES = frozenset(settings_dict(QueueSettings()))
 
 P = ParamSpec("P")
 Q = TypeVar("Q", "Queue", "AsyncQueue")
 
 
-def checks_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
-    """Tell the queue which settings its caller passed. Their values cannot: `visibility=30` must
-    be compared with the stored setting, and the same value as a default must not."""
+def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
+    """Give the queue the settings that its caller named. Their values cannot tell which those are:
+    `visibility=30` must take effect, and the same value as a default must not."""
 
     @wraps(open_queue)
     def opened(*args: P.args, **kwargs: P.kwargs) -> Q:
         queue = open_queue(*args, **kwargs)
-        if given := tuple(name for name in kwargs if name in SETTING_NAMES):
-            queue._check_settings(given)
+        if given := {name: value for name, value in kwargs.items() if name in FIELDS}:
+            queue._use_settings(Declaration(settings_of(given)))
         return queue
 
     return opened
@@ -160,7 +163,7 @@ class AsyncQueue(Named):
         self,
         channel: Channel,
         name: str,
-        defaults: QueueSettings,
+        defaults: Defaults = DEFAULT_SETTINGS,
         message_type: type[BaseMessage] = AsyncMessage,
         codec: Codec = None,
     ) -> None:
@@ -351,35 +354,35 @@ class AsyncQueue(Named):
         long = bool(settings.max_length) and length >= settings.max_length
         return long or (bool(settings.max_bytes) and status.bytes >= settings.max_bytes)
 
-    async def configure(self, /, **settings: Any) -> None:
-        """Change the given settings for all clients. See `Client.queue` for their names."""
-        known = settings_dict(self._defaults)
-        unknown = [name for name in settings if name not in known]
-        if unknown:
-            raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(known)}")
-        checked = settings_of(**{**known, **settings})  # a refused call must not create the queue
-        stored = await self._request(declaration(self.name, self._defaults), Declared)
-        retention_us = checked.dead_retention_us if "dead_retention" in settings else None
-        if retention_us == 0 and not await self._has_retention():
-            retention_us = None  # so that an older cluster accepts its own `stats()["settings"]`
-        wanted = None
-        while stored.settings != wanted:  # retry if another client changed them
-            before = stored.settings
-            merged = settings_of(**{**settings_dict(before), **settings})
-            wanted = declaration(self.name, merged).settings
-            change = Configure(self.name, wanted, before=before, dead_retention_us=retention_us)
+    async def configure(self, /, *, reset: Iterable[str] = (), **settings: Any) -> None:
+        """Change the given settings for all clients. See `Client.queue` for their names.
+
+        These values outrank those that programs pass to `Client.queue`. `reset` names the settings
+        that follow the programs again.
+        """
+        check_many("configure", "settings to reset", reset)
+        names = list(dict.fromkeys(reset))
+        if both := [name for name in names if name in settings]:
+            raise ValueError(f"give {both[0]} a value or reset it, but not both")
+        change = ConfigureSettings(self.name, settings_of(settings), tuple(map(field_of, names)))
+        stored = await self._create()  # only now, so that a refused call creates no queue
+        if settings or names:
             stored = await self._request(change, Declared)
-        self._check_settings(())  # the program has now chosen them
         await self._remember_settings(stored.settings)
 
-    def _check_settings(self, given: tuple[str, ...]) -> None:
-        """Choose the settings that are compared with the stored ones at the next put or get."""
-        if isinstance(self._defaults, FullSettings):
-            self._defaults = replace(self._defaults, given=given)
+    def _use_settings(self, declaration: Declaration) -> None:
+        self._defaults = PassedSettings(declaration)
 
-    async def _has_retention(self) -> bool:
-        status = await self._get_stats()
-        return status is not None and status.dead_retention_us > 0
+    async def _create(self) -> Declared:
+        stored: Declared = await self._request(
+            declare_operation(self.name, self._defaults), Declared
+        )
+        return stored
+
+    async def _declare(self) -> None:
+        """Let this object's settings take effect now, as its first put or receive would."""
+        if not await self._is_declared():
+            await self._remember_settings((await self._create()).settings)
 
     async def pause(self) -> None:
         """Stop deliveries until `resume`. Existing leases are unaffected."""
@@ -390,7 +393,7 @@ class AsyncQueue(Named):
         await self._set_paused(False)
 
     async def _set_paused(self, paused: bool) -> None:
-        await self._request(declaration(self.name, self._defaults), Declared)
+        await self._create()
         await self._request(Configure(self.name, None, paused), Declared)
 
     async def peek(self, n: int = 1) -> list[PeekedMessage]:
@@ -508,12 +511,16 @@ class AsyncQueue(Named):
 
     async def stats(self) -> dict[str, Any]:
         """Return the queue's counts (`ready`, `delayed`, `leased`, `dead`), the age in seconds of
-        its `oldest` ready message, lifetime totals, settings and partition."""
+        its `oldest` ready message, lifetime totals, partition and `settings`, and the names of
+        those that are `configured`."""
         status = await self._get_stats()
         if status is None:
-            declare = declaration(self.name, self._defaults)
-            status = QueueStats(self.name, declare.settings, False, *(0,) * 13)
-            status = replace(status, dead_retention_us=declare.dead_retention_us, idle=0)
+            sources = Sources()
+            if isinstance(self._defaults, PassedSettings):
+                sources = sources.declared(self._defaults.declaration)
+            settings, retention_us = with_values(DEFAULT_SETTINGS, sources.in_force())
+            status = QueueStats(self.name, settings, False, *(0,) * 13)
+            status = replace(status, dead_retention_us=retention_us, idle=0)
         return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:
@@ -596,7 +603,12 @@ class AsyncQueue(Named):
 
     @on_loop()
     async def _remember_settings(self, settings: QueueSettings) -> None:
-        self._channel.driver.plugin(QueueClientPlugin).configured(self.name, settings)
+        plugin = self._channel.driver.plugin(QueueClientPlugin)
+        plugin.on_configured(self.name, self._defaults, settings)
+
+    @on_loop()
+    async def _is_declared(self) -> bool:
+        return self._channel.driver.plugin(QueueClientPlugin).is_declared(self.name, self._defaults)
 
     @on_loop()
     async def _forget_prefetched(self) -> None:
@@ -644,21 +656,20 @@ class Queue:
     ```
     """
 
-    def __init__(
-        self, channel: Channel, name: str, defaults: QueueSettings, codec: Codec = None
-    ) -> None:
+    def __init__(self, channel: Channel, name: str, codec: Codec = None) -> None:
         self.name = name
-        self._impl = AsyncQueue(channel, name, defaults, Message, codec)
+        self._impl = AsyncQueue(channel, name, message_type=Message, codec=codec)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
-    def _check_settings(self, given: tuple[str, ...]) -> None:
-        self._impl._check_settings(given)
+    def _use_settings(self, declaration: Declaration) -> None:
+        self._impl._use_settings(declaration)
 
     put = blocking(AsyncQueue.put)
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
+    _declare = blocking(AsyncQueue._declare)
     _put_row = blocking(AsyncQueue._put_row)
     _peek_soonest = blocking(AsyncQueue._peek_soonest)
     _peek_delayed = blocking(AsyncQueue._peek_delayed)

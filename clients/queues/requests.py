@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any, Literal, TypedDict
 
-from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
+from ...protocols.queue.admission import COUNT_MAX
+from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Row, SomeSettings
 from ..arguments import (
     Duration,
     check_integer,
@@ -19,8 +20,8 @@ from ..arguments import (
     check_retention,
     check_seconds,
 )
-from ..config.slips import warn_of_slip
-from ..core.queues.records import FullSettings, Receiver
+from ..core.queues.declarations import Defaults
+from ..core.queues.records import FIELDS, Receiver
 from ..errors import TooLarge
 from ..runtime.host import WallClock
 
@@ -54,40 +55,45 @@ class PutOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
 
 
-def settings_of(
-    visibility: Duration,
-    max_deliveries: int,
-    max_length: int | None,
-    max_bytes: int | None,
-    on_full: str,
-    dead_retention: Duration | None = None,
-) -> FullSettings:
-    """Validate and convert queue settings. Raises ValueError or TypeError."""
-    visibility = check_lease("visibility", visibility)
-    if check_integer("max_deliveries", max_deliveries) < 1:
-        raise ValueError("max_deliveries must be 1 or more")
-    for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
-        if limit is not None and check_integer(name, limit) < 1:
-            raise ValueError(f"{name} must be 1 or more, or None for no limit")
-    if on_full not in ON_FULL:
-        raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {on_full!r}")
-    retention_us = 0
-    if dead_retention is not None:
-        retention_us = round(check_retention(dead_retention) * 1e6)
-        if not retention_us:
-            raise ValueError("dead_retention must be over 0, or None to keep dead letters")
-    return FullSettings(
-        round(visibility * 1e6),
-        index(max_deliveries),
-        index(max_length or 0),
-        index(max_bytes or 0),
-        ON_FULL[on_full],
-        dead_retention_us=retention_us,
-    )
+def settings_of(keywords: Mapping[str, Any]) -> SomeSettings:
+    """Validate and convert keywords of `Client.queue`. Raises ValueError or TypeError."""
+    return SomeSettings(**{field_of(name): _setting(name, keywords[name]) for name in keywords})
+
+
+def field_of(setting: str) -> str:
+    if setting not in FIELDS:
+        raise TypeError(f"a queue has no setting {setting!r}; it has {', '.join(FIELDS)}")
+    return FIELDS[setting]
+
+
+def _setting(name: str, value: Any) -> int:
+    if name == "visibility":
+        return round(check_lease(name, value) * 1e6)
+    if name == "on_full":
+        if value not in ON_FULL:
+            raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {value!r}")
+        return ON_FULL[value]
+    if name == "max_deliveries":
+        return _count(name, value, "")
+    if value is None:
+        return 0
+    if name != "dead_retention":
+        return _count(name, value, ", or None for no limit")
+    if not (retention_us := round(check_retention(value) * 1e6)):
+        raise ValueError("dead_retention must be over 0, or None to keep dead letters")
+    return retention_us
+
+
+def _count(name: str, value: Any, alternative: str) -> int:
+    if check_integer(name, value) < 1:
+        raise ValueError(f"{name} must be 1 or more{alternative}")
+    if value > COUNT_MAX:
+        raise ValueError(f"{name} must be at most {COUNT_MAX}{alternative}")
+    return index(value)
 
 
 def make_receiver(
-    name: str, defaults: QueueSettings, n: int, limit: float | None, now: Callable[[], float]
+    name: str, defaults: Defaults, n: int, limit: float | None, now: Callable[[], float]
 ) -> Receiver:
     """Build a request for up to `n` messages that waits `limit` seconds."""
     if check_integer("n", n) < 1:
@@ -143,14 +149,10 @@ def make_row(
     )
 
 
-def expires_unseen(row: Row) -> bool:
-    return 0 < row.ttl_us <= row.delay_us
-
-
 def check_deliverable(row: Row) -> None:
-    """Only warn: a retry's delay may well pass the deadline that its `ttl` stands for."""
-    if expires_unseen(row):
-        warn_of_slip(EXPIRES_UNSEEN)
+    """Refuse a message that could never be delivered."""
+    if 0 < row.ttl_us <= row.delay_us:
+        raise ValueError(EXPIRES_UNSEEN)
 
 
 def check_one_body(body: object, block: object) -> None:

@@ -15,7 +15,7 @@ from ...protocols.queue.messages import (
 )
 from ..codecs import Loads
 from ..core.core import Call
-from ..core.queues.records import PLUGIN, settings_dict
+from ..core.queues.records import FIELDS, PLUGIN, settings_dict
 from ..errors import expect
 from ..runtime.driver import Driver
 from ..runtime.host import WallClock
@@ -105,6 +105,7 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
         "expired": status.expired,
         "duplicates": status.duplicates,
         "settings": settings_dict(status.settings, status.dead_retention_us),
+        "configured": [name for name, field in FIELDS.items() if field in status.configured],
     }
 
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from ...clients.queues.requests import EXPIRES_UNSEEN, expires_unseen, make_row
+from ...clients.queues.requests import check_deliverable, make_row
 from ...protocols.queue.messages import (
     ACK,
     EXTEND,
@@ -126,8 +126,7 @@ class QueueBatchRoutes:
 def _row(new: NewMessage) -> Row:
     body = text_or_binary("body", new.body, new.body_base64)
     row = make_row(body, new.delay, new.ttl, new.priority, new.dedup_id, new.group, new.headers)
-    if expires_unseen(row):
-        raise ValueError(EXPIRES_UNSEEN)
+    check_deliverable(row)
     return row
 
 

@@ -15,8 +15,10 @@ from .messages import (
     REJECT,
     ROOM,
     Configure,
+    ConfigureSettings,
     CountCauses,
     Declare,
+    DeclareSettings,
     DeleteQueue,
     Discard,
     EndDelays,
@@ -36,12 +38,14 @@ from .messages import (
     Settle,
     SettleNamed,
     SettleOwn,
+    SomeSettings,
     Take,
     UpdateCredit,
     WatchCondition,
     WatchQueues,
 )
 from .quotas import Weight
+from .settings import NAMES, values_of, with_values
 from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
 
 ROWS_MAX = 10_000
@@ -83,6 +87,7 @@ _SETTINGS = Failure(
     " negative; on_full is reject, drop_oldest or block; the dedup window is at most 366 days",
 )
 _RETENTION = Failure(Code.MALFORMED, "the retention of dead letters is from 0 to 366 days")
+_RESET = Failure(Code.MALFORMED, f"only these settings can be reset: {', '.join(NAMES)}")
 _IDS = Failure(Code.MALFORMED, f"name at most {STEP} messages at once; ids must not be negative")
 _BAD_CREDIT = Failure(
     Code.MALFORMED,
@@ -148,16 +153,36 @@ def _settings(settings: QueueSettings) -> Failure | None:
     return None if good else _SETTINGS
 
 
-def _retention(operation: Declare | Configure) -> Failure | None:
-    return None if 0 <= (operation.dead_retention_us or 0) <= LATER_MAX_US else _RETENTION
+def _retention(dead_retention_us: int | None) -> Failure | None:
+    return None if 0 <= (dead_retention_us or 0) <= LATER_MAX_US else _RETENTION
+
+
+def _some_settings(some: SomeSettings) -> Failure | None:
+    settings, dead_retention_us = with_values(QueueSettings(), values_of(some))
+    return _settings(settings) or _retention(dead_retention_us)
+
+
+def _declare_settings(operation: DeclareSettings) -> Failure | None:
+    passed, defaults = operation.declaration.passed, operation.declaration.defaults
+    return _queue(operation) or _some_settings(passed) or _some_settings(defaults)
+
+
+def _configure_settings(operation: ConfigureSettings) -> Failure | None:
+    if not all(name in NAMES for name in operation.reset):
+        return _RESET
+    return _queue(operation) or _some_settings(operation.settings)
 
 
 def _declare(operation: Declare) -> Failure | None:
-    return _queue(operation) or _settings(operation.settings) or _retention(operation)
+    return (
+        _queue(operation)
+        or _settings(operation.settings)
+        or _retention(operation.dead_retention_us)
+    )
 
 
 def _configure(operation: Configure) -> Failure | None:
-    refused = _queue(operation) or _retention(operation)
+    refused = _queue(operation) or _retention(operation.dead_retention_us)
     if refused is None and operation.settings is not None:
         return _settings(operation.settings)
     return refused
@@ -232,6 +257,8 @@ def _check_get_stats(operation: GetStats) -> Failure | None:
 CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Declare: _declare,
     Configure: _configure,
+    DeclareSettings: _declare_settings,
+    ConfigureSettings: _configure_settings,
     Settle: _settle,
     SettleOwn: _settle,
     SettleNamed: _settle,

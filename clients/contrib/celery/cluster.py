@@ -7,11 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 from ....protocols.checking import is_valid_name
+from ....protocols.queue.messages import Declaration
 from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
-from ..urls import PerUrl, parse_worker_url
+from ..queue_settings import declaration_of, with_settings
+from ..urls import LEASE_S, PerUrl, parse_worker_url
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -40,10 +42,11 @@ class Cluster:
     """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
-        self.prefix, client_options, settings = parse_worker_url(url)
-        self.lease: int = settings["visibility"]
-        self._max_deliveries: int | None = settings.get("max_deliveries")
-        self.max_deliveries = self._max_deliveries or MAX_DELIVERIES
+        parsed = parse_worker_url(url)
+        self.prefix, client_options, self._settings = parsed
+        self.lease = parsed.lease_s
+        self.max_deliveries: int = self._settings.get("max_deliveries", MAX_DELIVERIES)
+        self._declaration = self._declaration_of({})
         self.url = url
         self.client = Client(**client_options)
         self.encrypted = self.client._channel.driver.settings.keys is not None
@@ -62,26 +65,14 @@ class Cluster:
         site.prefix += keyprefix
         return site
 
-    def queue(self, name: str) -> Queue:
-        queue = self.client.queue(
-            stored_name(name, self.prefix),
-            visibility=self.lease,
-            max_deliveries=self.max_deliveries,
-        )
-        queue._check_settings(())  # `configure` applies the URL, and an operator may override it
-        return queue
+    def queue(self, name: str, **settings: Any) -> Queue:
+        """Return a queue with the URL's settings, and with these in their place."""
+        declaration = self._declaration_of(settings) if settings else self._declaration
+        return with_settings(self.client.queue(stored_name(name, self.prefix)), declaration)
 
-    def configure(self, queue: Queue, declared_limit: int | None = None) -> dict[str, Any]:
-        """Apply the URL to a queue that may exist. Its delivery limit is the declared one, or else
-        the URL's, an operator's or the default. Return its settings."""
-        stored: dict[str, Any] = queue.stats()["settings"]
-        limit = declared_limit or self._max_deliveries
-        if limit is None and stored["max_deliveries"] == RELEASED_MAX_DELIVERIES:
-            limit = MAX_DELIVERIES
-        wanted = {"visibility": self.lease} | ({"max_deliveries": limit} if limit else {})
-        if not wanted.items() <= stored.items():  # Each worker does this for each of its queues.
-            queue.configure(**wanted)
-        return stored | wanted
+    def _declaration_of(self, settings: dict[str, Any]) -> Declaration:
+        former = [{"max_deliveries": RELEASED_MAX_DELIVERIES}]
+        return declaration_of(self._settings | settings, {"visibility": LEASE_S}, former)
 
     def cache(self, name: str, **options: Any) -> Cache:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)

@@ -195,10 +195,7 @@ class Channel(virtual.Channel):
         if in_worker() and queue not in self._auto_delete:
             self._named.setdefault(queue, set()).update(arguments.declared)
         if settings := arguments.settings(self._declared(queue, "on_full")):
-            stored = self._cluster.queue(queue)
-            # Read first: kombu declares a temporary queue at each publish.
-            if not settings.items() <= stored.stats()["settings"].items():
-                stored.configure(**settings)
+            self._cluster.queue(queue, **settings)._declare()
 
     def _declared(self, queue: str, setting: str) -> Any:
         return self._topology.queue(queue).get(setting)
@@ -210,7 +207,15 @@ class Channel(virtual.Channel):
         return stored
 
     def _stored(self, queue: str) -> Queue:
-        return self._cluster.queue(self._unbound.get(queue, queue))
+        if queue in self._unbound:
+            return self._cluster.queue(self._unbound[queue])
+        return self._with_limit(queue)
+
+    def _with_limit(self, queue: str) -> Queue:
+        """Return the queue with its declared delivery limit, which replaces the URL's."""
+        if limit := self._declared(queue, "max_deliveries"):
+            return self._cluster.queue(queue, max_deliveries=limit)
+        return self._cluster.queue(queue)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         options = {} if passive else {"arguments": None, **options}
@@ -304,7 +309,7 @@ class Channel(virtual.Channel):
 
     def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
         if not large_messages.is_large(arguments["body"]):
-            self._cluster.queue(queue)._put_row(make_row(**arguments))
+            self._with_limit(queue)._put_row(make_row(**arguments))
             return
         stored = self._flushed(queue)
 
@@ -323,7 +328,7 @@ class Channel(virtual.Channel):
         self._used_outbox = True
         expendable = _is_expendable(message)
         outgoing = Outgoing(row, task_id, expendable, gathers=expendable and "hostname" in headers)
-        self._cluster.outbox.add(self._cluster.queue(queue), outgoing)
+        self._cluster.outbox.add(self._with_limit(queue), outgoing)
 
     def _put_arguments(self, queue: str, message: Any) -> dict[str, Any]:
         headers, limits = message["headers"], []
@@ -359,9 +364,9 @@ class Channel(virtual.Channel):
             if (message := self._accept(leased, no_ack, queue in self._unbound)) is not None:
                 callback(message)
 
-        source = self._stored(queue)
         fetcher = self._no_ack_fetcher if no_ack else self._fetcher
         with self._guard():
+            source = self._stored(queue)
             self._configure(queue, source)
             if adoption := self._adoption(queue):
                 adoption.start(self._mover)
@@ -381,7 +386,7 @@ class Channel(virtual.Channel):
 
     def _configure(self, queue: str, source: Queue) -> None:
         declared = self._topology.queue(queue)
-        settings = self._cluster.configure(source, declared.get("max_deliveries"))
+        source._declare()
         if in_worker() and queue in self._auto_delete:
             self._topology.keep(queue, False)
         if (named := self._named.pop(queue, None)) is not None:
@@ -389,7 +394,7 @@ class Channel(virtual.Channel):
                 self._topology.keep_until_empty(queue)
             else:
                 self._topology.keep(queue, "expires" not in named)
-            arguments = leftovers.in_force(declared, settings)
+            arguments = leftovers.in_force(declared, source.stats()["settings"])
             leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
 
     def _listen_to_heartbeats(self, queue: str, callback: Callable[[Any], None]) -> None:

@@ -21,6 +21,7 @@ from ...core.records import remember
 from ...errors import TRANSIENT_ERRORS, Full, StaleLease
 from ...queues.message import AsyncMessage
 from ...queues.queue import AsyncQueue
+from ..queue_settings import declaration_of, with_settings
 
 Deliver: TypeAlias = Callable[[str, bytes], object]
 
@@ -32,7 +33,7 @@ VISIBILITY_S = 2.0
 """A message is settled at once, so this only delays those of a worker that has just exited."""
 
 QUEUES_MAX = 1_024
-"""Queues whose capacity this process remembers having set."""
+"""Queue objects that are kept for reuse."""
 
 
 class NamedChannels:
@@ -62,21 +63,19 @@ class NamedChannels:
         """By group, the Unix time at which each membership ends."""
         return self._client.cache(self._cache_name, codec="json")
 
-    async def _queue(self, channel: str) -> AsyncQueue:
+    def _queue(self, channel: str) -> AsyncQueue:
         queue = self._queues.get(channel)
         if queue is None:
-            capacity = self._capacity_of(channel)
-            queue = self._client.queue(
-                self._prefix + channel, max_length=capacity, visibility=VISIBILITY_S
-            )
-            await queue.configure(max_length=capacity)  # The setting may have changed.
+            passed = {"max_length": self._capacity_of(channel)}
+            declaration = declaration_of(passed, {"visibility": VISIBILITY_S})
+            queue = with_settings(self._client.queue(self._prefix + channel), declaration)
             remember(self._queues, channel, queue, QUEUES_MAX)
         return queue
 
     async def send(self, channel: str, data: bytes) -> bool:
         """Return False if the channel is full."""
         try:
-            await (await self._queue(channel)).put(data, ttl=self._expiry_s)
+            await self._queue(channel).put(data, ttl=self._expiry_s)
         except Full:
             return False
         return True
@@ -114,7 +113,7 @@ class NamedChannels:
     async def _get(self, channel: str) -> AsyncMessage:
         while True:
             try:
-                return await (await self._queue(channel)).get()
+                return await self._queue(channel).get()
             except TRANSIENT_ERRORS:
                 await asyncio.sleep(RETRY_S)
 

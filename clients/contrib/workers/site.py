@@ -8,7 +8,8 @@ from typing import Literal
 from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
-from ..urls import PerUrl, parse_worker_url
+from ..queue_settings import declaration_of, with_settings
+from ..urls import LEASE_S, PerUrl, parse_worker_url
 
 QUEUES_MAX = 1_000
 """Queue objects that a site keeps for reuse."""
@@ -20,20 +21,21 @@ class Site:
     def __init__(self, url: str) -> None:
         self.url = parse_worker_url(url)
         self.client = Client(**self.url.client)
-        self._queue_named = functools.lru_cache(QUEUES_MAX)(self.client.queue)
+        client, declaration = self.client, declaration_of(self.url.queue, {"visibility": LEASE_S})
+        self._queue_named = functools.lru_cache(QUEUES_MAX)(
+            lambda name: with_settings(client.queue(name), declaration)
+        )
 
     def queue(self, name: str) -> Queue:
-        return self._queue_named(self.url.prefix + name, **self.url.queue)
+        return self._queue_named(self.url.prefix + name)
 
     def cache(self, name: str, codec: Literal["msgpack"] | None = None) -> Cache:
         return self.client.cache(self.url.prefix + name, codec=codec)
 
     def configure(self, queue: Queue) -> int:
         """Apply the URL's settings to a queue that may exist, and return its `max_deliveries`."""
-        stored = queue.stats()["settings"]
-        if not self.url.queue.items() <= stored.items():
-            queue.configure(**self.url.queue)
-        return int((stored | self.url.queue)["max_deliveries"])
+        queue._declare()
+        return int(queue.stats()["settings"]["max_deliveries"])
 
 
 site_at = PerUrl(Site)

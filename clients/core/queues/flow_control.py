@@ -258,6 +258,8 @@ class FlowControl:
         queue = stream.queue
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
+        if queue.declaring and queue.expects:
+            return False  # credit must not overtake the settings
         if stream.oldest_if_unwanted(now) is not None:
             stream.stop_prefetch()
             self._streams.mark_changed(stream)

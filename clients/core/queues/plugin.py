@@ -6,7 +6,7 @@ what to do; `flush` does it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Self
 
 from ....protocols.plugin import GroupId, Notification, Query, Result
@@ -22,7 +22,6 @@ from ....protocols.queue.messages import (
     MessagesReady,
     Offered,
     Put,
-    QueueSettings,
     Settle,
     Settled,
     Settlement,
@@ -37,12 +36,12 @@ from ..plugin import ClientPlugin, Environment
 from ..policy import NEVER
 from ..records import Call
 from .automatic import AutomaticSettlements
+from .declarations import PassedSettings
 from .flow_control import FlowControl
 from .leases import LeaseExtender
 from .puts import Puts
 from .receivers import Receivers
 from .records import (
-    DEFAULT_SETTINGS,
     NO_STREAM,
     PLUGIN,
     JoinRequest,
@@ -62,7 +61,6 @@ from .records import (
 )
 from .registry import QueueRegistry
 from .selecting.selectors import Selectors
-from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements, operation_alone
 from .starts import PREFETCH_MIN, Start, prepare_start
 from .streams import Streams
@@ -76,9 +74,8 @@ class QueueClientPlugin(ClientPlugin):
 
     plugin = PLUGIN
 
-    def __init__(self, core: Core, warn: Callable[[str], None] = lambda text: None) -> None:
+    def __init__(self, core: Core) -> None:
         self._registry = registry = QueueRegistry(core)
-        self._settings_check = SettingsCheck(registry, warn)
         self._waits = QueueWaits(registry)
         self._puts = Puts(registry, self._waits)
         self._automatic = automatic = AutomaticSettlements(registry)
@@ -102,10 +99,13 @@ class QueueClientPlugin(ClientPlugin):
         self.join_settlement = self._settlements.join
         self.join_receiver = self._receivers.join
         self.leave_receiver = self._receivers.leave
+        # For callers that declare a queue themselves.
+        self.is_declared = registry.is_declared
+        self.on_configured = registry.on_configured
 
     @classmethod
     def create(cls, port: Core, environment: Environment) -> Self:
-        return cls(port, environment.warn)
+        return cls(port)
 
     # Called by the driver
 
@@ -129,9 +129,9 @@ class QueueClientPlugin(ClientPlugin):
                 self._leases.keep(request.lease, now)
             return
         registry = self._registry
-        queue = request.queue = registry.queues.get(request.key) or registry.queue(request.key)
-        if request.defaults is not queue.last_defaults and request.defaults is not DEFAULT_SETTINGS:
-            self._settings_check.on_request(request, now)
+        request.queue = registry.queues.get(request.key) or registry.queue(request.key)
+        if type(request.defaults) is PassedSettings and type(request) in (PutRequest, Receiver):
+            registry.declare(request, now)
         try:
             if type(request) is PutRequest:
                 self._puts.submit(request)
@@ -159,10 +159,10 @@ class QueueClientPlugin(ClientPlugin):
         if queue.unsent_puts or queue.blocked or queue.settlements or queue.automatic:
             return None
         if type(request) is PutRequest and request.rows:
-            if is_unchecked(queue, request.defaults):
+            if not queue.is_declared_with(request.defaults):
                 return None
-            return Put(queue.name, request.rows, request.atomic)
-        if type(request) is Receiver and not is_unchecked(queue, request.defaults):
+            return Put(queue.name, request.rows, request.atomic, queue.expects)
+        if type(request) is Receiver and queue.is_declared_with(request.defaults):
             return self._takes.prepare(request, queue)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
             # The extension schedule must learn of an extend.
@@ -241,14 +241,12 @@ class QueueClientPlugin(ClientPlugin):
             self._receivers.end(subscription.stream)
         self._registry.finish(request, None)
 
-    def configured(self, name: str, settings: QueueSettings) -> None:
-        """Record a queue's new settings."""
-        self._registry.queue(name).settings = settings
-
     def deleted(self, name: str) -> None:
         """Record that this client deleted a queue."""
         if (queue := self._registry.queues.get(name)) is not None:
             self._receivers.discard_prefetched(queue)
+            if not any(stream.receivers for stream in queue.streams.values()):
+                queue.forget_settings()
 
     def cancel(self, request: Call, now: float) -> None:
         """Abandon a request. Puts and settlements that were sent are not undone."""
@@ -277,6 +275,7 @@ class QueueClientPlugin(ClientPlugin):
     # Called by the core
 
     def flush(self, now: float) -> None:
+        self._registry.flush(now)
         self._takes.flush(now)
         self._receivers.flush(now)
         self._selectors.flush(now)
@@ -303,6 +302,8 @@ class QueueClientPlugin(ClientPlugin):
 
     def on_notification(self, notification: Notification, now: float) -> None:
         if type(notification) is Delivered:
+            if not notification.deleted:
+                self._registry.on_delivered(notification.queue, notification.declared)
             self._flow.on_notification(notification, now)
             if self._closing:
                 self._automatic.close(now)

@@ -24,7 +24,7 @@ from ....protocols.queue.messages import (
 )
 from ...errors import Busy, CoterieError, Unavailable
 from ..records import Call
-from .records import PutRequest, QueueState, declaration, is_missing
+from .records import PutRequest, QueueState, is_missing
 from .registry import QueueRegistry
 from .waits import QueueWaits
 
@@ -54,9 +54,6 @@ UNBLOCK_MAX = 64
 
 DECLARED_MAX = 3
 """How often one put redeclares a queue that keeps being deleted."""
-
-DECLARE_WAIT_S = 1.0
-"""How long a put that has overtaken its `Declare` waits for it, before it is sent again."""
 
 SETTINGS_AGE_S = 1.0
 FULL = Failure(Code.FULL, "the queue is full")
@@ -155,22 +152,10 @@ class Puts:
             saturated = self._in_flight >= BATCHES_IN_FLIGHT
             self._send_at = now + LINGER_S
             for queue in pending.values():
-                if (queue.declaring and self._awaits_declare(queue, now)) or (
-                    saturated and self._should_linger(queue, now)
-                ):
+                if saturated and self._should_linger(queue, now):
                     self._pending[queue.name] = queue
                 else:
                     self._send_batches(queue, now)
-
-    def _awaits_declare(self, queue: QueueState, now: float) -> bool:
-        """A `Declare` with a retention is withheld until the node's version is known."""
-        if not queue.unsent_puts or not queue.unsent_puts[0].redeclared:
-            return False
-        if not declaration(queue.name, queue.unsent_puts[0].defaults).dead_retention_us:
-            return False
-        if queue.lingering_since is None:
-            queue.lingering_since = now
-        return now < queue.lingering_since + DECLARE_WAIT_S
 
     def _should_linger(self, queue: QueueState, now: float) -> bool:
         unsent_puts = queue.unsent_puts
@@ -242,7 +227,7 @@ class Puts:
             put.sent = True
             queue.put_bytes += put.size
         self._in_flight += not batch[0].atomic
-        operation = Put(queue.name, rows, batch[0].atomic)
+        operation = Put(queue.name, rows, batch[0].atomic, queue.expects)
         self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
 
     def _on_response(self, batch: list[PutRequest], call: Call) -> None:

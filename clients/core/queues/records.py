@@ -14,7 +14,7 @@ from ....protocols.plugin import Failure, GroupId, Message, Query
 from ....protocols.queue.messages import (
     BLOCK,
     DROP_OLDEST,
-    Declare,
+    Declaration,
     Delivery,
     QueueSettings,
     Row,
@@ -23,6 +23,7 @@ from ....protocols.queue.messages import (
 )
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
+from .declarations import Defaults, PassedSettings, expected_by, merged
 from .prefetch import RecentDemand, hold_s
 from .states import CLOSED, CURRENT, POLLING, DeliveryState, StreamState
 
@@ -35,9 +36,9 @@ class QueueState(msgspec.Struct, eq=False):
 
     - `group`: its partition; 0 while unknown.
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
-    - `checked_settings`: those that programs gave. `unchecked_settings`: some await `Declared`.
-      `last_defaults` need no further check.
-    - `declared`: a `Declare` succeeded or is in flight (`declaring`), ahead of other requests.
+    - `passed`: the settings of all the program's objects for it, of which the latest prevail.
+      Requests name them as `expects`. `merges` marks the objects whose settings are among them.
+    - `declared`: a declaration succeeded or is in flight (`declaring`), ahead of other requests.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
       `automatic_in_flight`: batches of them awaiting a response.
@@ -56,9 +57,9 @@ class QueueState(msgspec.Struct, eq=False):
     name: str
     group: GroupId = 0
     settings: QueueSettings | None = None
-    checked_settings: list[FullSettings] = []
-    unchecked_settings: list[FullSettings] = []
-    last_defaults: QueueSettings | None = None
+    passed: Declaration | None = None
+    merges: object = msgspec.field(default_factory=object)
+    expects: int = 0
     declared: bool = False
     declaring: bool = False
     declare_error: Any = None
@@ -88,6 +89,27 @@ class QueueState(msgspec.Struct, eq=False):
         # A failed `deque.remove` formats its argument, which would reach every waiting request.
         return f"<QueueState {self.name!r}>"
 
+    def is_declared_with(self, defaults: Defaults) -> bool:
+        """Whether a request needs no declaration ahead of it. For any thread."""
+        if not self.declared or self.declaring:
+            return False
+        if not isinstance(defaults, PassedSettings) or defaults.merged_into is self.merges:
+            return True
+        return defaults.declaration == self.passed
+
+    def merge(self, defaults: Defaults) -> None:
+        """Add a queue object's settings to `passed`, at its first use."""
+        if isinstance(defaults, PassedSettings) and defaults.merged_into is not self.merges:
+            passed = merged(self.passed, defaults.declaration)
+            if passed is not self.passed:
+                self.declared = False  # first, for other threads
+                self.passed, self.expects = passed, expected_by(passed)
+            defaults.merged_into = self.merges
+
+    def forget_settings(self) -> None:
+        self.declared = False
+        self.passed, self.expects, self.merges = None, 0, object()
+
     def on_stored(self, count: int) -> None:
         """For any thread."""
         if (takeable := self.takeable) is not None:
@@ -104,14 +126,15 @@ UNKNOWN = QueueState("")
 DEFAULT_SETTINGS = QueueSettings()
 
 
-class FullSettings(QueueSettings, frozen=True):
-    """Adds the setting that requests carry beside their `QueueSettings`. Never sent as it is.
-
-    `given` names the arguments of `Client.queue` that the program passed.
-    """
-
-    dead_retention_us: int = 0
-    given: tuple[str, ...] = ()
+FIELDS = {
+    "visibility": "visibility_us",
+    "max_deliveries": "max_deliveries",
+    "max_length": "max_length",
+    "max_bytes": "max_bytes",
+    "on_full": "on_full",
+    "dead_retention": "dead_retention_us",
+}
+"""The field of `SomeSettings` for each keyword of `Client.queue`."""
 
 
 def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
@@ -126,22 +149,14 @@ def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[s
     }
 
 
-def declaration(name: str, settings: QueueSettings) -> Declare:
-    """Convert either kind of settings to their wire form."""
-    fields = msgspec.structs.asdict(settings)
-    retention_us = fields.pop("dead_retention_us", 0)
-    fields.pop("given", None)
-    return Declare(name, QueueSettings(**fields), retention_us)
-
-
 class QueueRequest(Call, eq=False, kw_only=True):
     """A caller's request on the queue `key`. Requests are merged into batches, so `operation` only
-    says whether it has effects. `defaults` are the settings if the queue must be created.
+    says whether it has effects. The queue is declared with `defaults`.
     Submitting sets `queue`."""
 
     plugin: str = PLUGIN
     operation: Message = DEFAULT_SETTINGS
-    defaults: QueueSettings = DEFAULT_SETTINGS
+    defaults: Defaults = DEFAULT_SETTINGS
     queue: QueueState = msgspec.field(default_factory=repeat(UNKNOWN).__next__)  # no Python call
 
 
@@ -281,7 +296,7 @@ class Subscription(msgspec.Struct, eq=False):
     """The message source of one iterator or consumer. Its stream opens on first use."""
 
     name: str
-    defaults: QueueSettings
+    defaults: Defaults
     auto_extend: bool = False
     stream: Stream | None = None
     ended: bool = False

@@ -6,11 +6,18 @@ from collections.abc import Callable
 from typing import Any
 
 from ....protocols.plugin import GroupId, Message
-from ....protocols.queue.messages import Declared, Settle, Settled
+from ....protocols.queue.messages import (
+    Declared,
+    DeclareSettings,
+    QueueSettings,
+    Settle,
+    Settled,
+)
 from ...errors import CoterieError, Indeterminate
 from ..calls import Deadlines
 from ..core import Call, Core
-from .records import PLUGIN, QueueRequest, QueueState, declaration
+from .declarations import Defaults, PassedSettings, declare_operation, merged
+from .records import DEFAULT_SETTINGS, PLUGIN, QueueRequest, QueueState
 
 QUEUES_MAX = 10_000
 """Beyond this many queues, the oldest idle ones are forgotten."""
@@ -25,7 +32,7 @@ class QueueRegistry:
     def __init__(self, core: Core) -> None:
         self.core = core
         self.queues: dict[str, QueueState] = {}
-        self.on_declared: Callable[[QueueState, Declared], None] = lambda queue, declared: None
+        self._recreated: dict[QueueState, None] = {}
         self._declared: list[QueueState] = []
         self.deadlines = Deadlines(prune_above=DEADLINES_MIN)
 
@@ -75,21 +82,54 @@ class QueueRegistry:
             on_response(call)
 
     def declare(self, request: QueueRequest, now: float) -> None:
-        """Create the request's queue if necessary, ahead of the next operation on it."""
-        queue = request.queue
+        """Create the request's queue and declare its settings if necessary, ahead of the next
+        operation on it."""
+        queue, defaults = request.queue, request.defaults
+        queue.merge(defaults)
         if not queue.declared:
-            queue.declared = queue.declaring = True
-            operation = declaration(queue.name, request.defaults)
-            self.send(
-                queue, operation, lambda call: self._on_declared(queue, call), now, waits=True
-            )
+            self._send_declaration(queue, defaults, now)
+
+    def is_declared(self, name: str, defaults: Defaults) -> bool:
+        """Whether this client has declared the queue with these settings, and no others since."""
+        queue = self.queues.get(name)
+        if queue is None or not queue.declared or queue.declaring:
+            return False
+        if not isinstance(defaults, PassedSettings):
+            return True
+        return merged(queue.passed, defaults.declaration) is queue.passed
+
+    def on_configured(self, name: str, defaults: Defaults, settings: QueueSettings) -> None:
+        """Record the `settings` of a queue that a caller has itself declared with `defaults`."""
+        queue = self.queue(name)
+        queue.settings = settings
+        has_sent_others = queue.declared or queue.passed is None
+        queue.merge(defaults)
+        if has_sent_others:
+            queue.declared, queue.declare_error = True, None
+
+    def on_delivered(self, name: str, declared: int) -> None:
+        """Notice a queue that was deleted, and created again without this client's settings."""
+        queue = self.queues.get(name)
+        if queue is not None and queue.expects & ~declared and not queue.declaring:
+            self._recreated[queue] = None
+
+    def flush(self, now: float) -> None:
+        while self._recreated:
+            self._send_declaration(self._recreated.popitem()[0], DEFAULT_SETTINGS, now)
+
+    def _send_declaration(self, queue: QueueState, defaults: Defaults, now: float) -> None:
+        if queue.passed is None:
+            operation = declare_operation(queue.name, defaults)
+        else:
+            operation = DeclareSettings(queue.name, queue.passed)
+        queue.declared = queue.declaring = True
+        self.send(queue, operation, lambda call: self._on_declared(queue, call), now, waits=True)
 
     def _on_declared(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result
         queue.declaring = False
         if type(result) is Declared:
             queue.settings, queue.declare_error = result.settings, None
-            self.on_declared(queue, result)
         elif type(result) is Indeterminate:
             # Declaring is idempotent, and waiting callers outlast an outage: try again.
             queue.declared, queue.declare_error = False, None

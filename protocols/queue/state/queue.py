@@ -60,6 +60,7 @@ from ..messages import (
     Settlement,
     Stored,
 )
+from ..settings import Sources, Values, all_values, mask_of, with_values
 from .causes import EXPIRED, Cause
 from .dedup import DedupWindow
 from .files import BLOCK_ROWS
@@ -102,6 +103,7 @@ of different queues then do not keep meeting in one worker."""
 BETWEEN_JOBS_US = 2_000_000
 """How long a client still counts as a worker after it has settled its last lease."""
 
+_DEFAULTS = QueueSettings()
 _GOLDEN = 0x9E3779B97F4A7C15
 
 _LONG = Failure(Code.FULL, "the queue has max_length messages; take some out and retry")
@@ -137,6 +139,10 @@ class Queue:
     def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
         self.name = name
         self.settings = settings
+        self.sources: Sources | None = None
+        """None until the first `DeclareSettings` or `ConfigureSettings`."""
+        self.declared = 0
+        """The settings that programs have declared, as `Put.expects` names them."""
         self.paused = False
         self.store = MessageStore(name, shared)
         self.dedup = DedupWindow(name, shared, self.store.usage)
@@ -152,6 +158,26 @@ class Queue:
         """The real time, count and bytes of the last put that found no room."""
         self.crowd = (0.0, 0, 0)
         """Until when a count of many consumers is used, that count, and the idle ones."""
+
+    # --- settings ---------------------------------------------------------------------------------
+
+    def stored_values(self) -> Values:
+        return all_values(self.settings, self.store.dead_retention_us)
+
+    def current_sources(self) -> Sources:
+        return self.sources or Sources.of_stored(self.stored_values())
+
+    def configured(self) -> tuple[str, ...]:
+        if self.sources is None and self.settings == _DEFAULTS and not self.store.dead_retention_us:
+            return ()  # A census reads every queue.
+        return self.current_sources().outranking()
+
+    def set_sources(self, sources: Sources) -> None:
+        self.sources = sources
+        self.declared = mask_of(sources.passed, sources.defaults)
+        self.settings, dead_retention_us = with_values(self.settings, sources.in_force())
+        if dead_retention_us != self.store.dead_retention_us:
+            self.store.set_dead_retention(dead_retention_us)
 
     # --- puts -------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 
 from ...replica.body_files import BodyFile
 from ..messages import QueueSettings
+from ..settings import Sources
 from .causes import Cause
 from .outcomes import Failures
 from .packed.pages import PagedMap
@@ -122,6 +123,12 @@ class StartPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     at_us: int
 
 
+class SourcesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
+    """Only for a queue that has `sources`, which need cluster version 10."""
+
+    sources: Sources
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -136,6 +143,7 @@ Part: TypeAlias = (
     | CausePart
     | OutcomesPart
     | StartPart
+    | SourcesPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -152,6 +160,7 @@ class Copy(msgspec.Struct, gc=False):
     failures: Failures
     running: dict[int, int]
     causes: tuple[Iterable[tuple[int, Cause]], ...]
+    sources: Sources | None
     dead_retention_us: int
 
 
@@ -187,6 +196,7 @@ def _copy(queue: Queue) -> Copy:
         causes=(store.causes.dead.capture(), store.causes.live.copy().items()),
         aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
+        sources=queue.sources,
         dead_retention_us=queue.store.dead_retention_us,
     )
 
@@ -247,6 +257,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
         chunks.add(copy.head)
         if copy.dead_retention_us:
             chunks.add(RetentionPart(copy.dead_retention_us))
+        if copy.sources is not None:
+            chunks.add(SourcesPart(copy.sources))
         for level, sealed, taken, batches in copy.fresh:
             yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
@@ -416,6 +428,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         store.running[part.id] = part.at_us
     elif type(part) is RetentionPart:
         store.set_dead_retention(part.dead_retention_us)
+    elif type(part) is SourcesPart:
+        queue.set_sources(part.sources)
     else:
         assert type(part) is DedupPart
         for entry in part.records:

@@ -29,10 +29,12 @@ from ..messages import (
     Compact,
     ConditionStatus,
     Configure,
+    ConfigureSettings,
     CountCauses,
     Counted,
     Declare,
     Declared,
+    DeclareSettings,
     DeleteQueue,
     Delivered,
     Discard,
@@ -55,6 +57,7 @@ from ..messages import (
     Processed,
     Purge,
     Put,
+    QueueSettings,
     QueueStats,
     QueueStatsList,
     Recall,
@@ -114,6 +117,8 @@ class QueueTable(StateMachine):
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Declare: self._declare,
             Configure: self._configure,
+            DeclareSettings: self._declare_settings,
+            ConfigureSettings: self._configure_settings,
             Put: self._put,
             Settle: self._settle,
             SettleOwn: self._settle,
@@ -191,8 +196,27 @@ class QueueTable(StateMachine):
             queue.settings = operation.settings
         if operation.dead_retention_us is not None and operation.settings in (None, queue.settings):
             queue.store.set_dead_retention(operation.dead_retention_us)
+        if queue.sources is not None:
+            queue.set_sources(queue.sources.replaced(queue.stored_values()))
         if operation.paused is not None:
             queue.paused = operation.paused
+        self.dirty[queue.name] = None
+        return Declared(queue.settings, queue.paused)
+
+    def _declare_settings(self, moment: Moment, operation: DeclareSettings) -> Result:
+        found = self._declare(moment, Declare(operation.queue, QueueSettings()))
+        if not isinstance(found, Declared):
+            return found
+        queue = self.queues[operation.queue]
+        queue.set_sources(queue.current_sources().declared(operation.declaration))
+        self.dirty[queue.name] = None
+        return Declared(queue.settings, queue.paused, found.created)
+
+    def _configure_settings(self, moment: Moment, operation: ConfigureSettings) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        queue.set_sources(queue.current_sources().reconfigured(operation.settings, operation.reset))
         self.dirty[queue.name] = None
         return Declared(queue.settings, queue.paused)
 
@@ -223,7 +247,7 @@ class QueueTable(StateMachine):
 
     def _put(self, moment: Moment, operation: Put) -> Result:
         queue = self.queues.get(operation.queue)
-        if queue is None:
+        if queue is None or operation.expects & ~queue.declared:
             return NO_QUEUE
         self.dirty[queue.name] = None
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
@@ -291,7 +315,7 @@ class QueueTable(StateMachine):
 
     def _take(self, moment: Moment, take: Take) -> Result:
         queue = self.queues.get(take.queue)
-        if queue is None or not queue.allows_take:
+        if queue is None or not queue.allows_take or take.expects & ~queue.declared:
             return Taken(0)
         self.dirty[queue.name] = None
         lease = Lease(queue.name, moment.client, take.consumer, take.count, begun=True)

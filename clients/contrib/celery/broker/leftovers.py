@@ -62,6 +62,6 @@ def unset(cluster: Cluster, queue: str, arguments: Collection[str]) -> dict[str,
 
     # The row goes last, so that the command can be repeated after a failure.
     if settings := {field: defaults[field] for field in fields & defaults.keys()}:
-        stored.configure(**settings)
+        cluster.queue(queue, **settings)._declare()
     table.change(queue, without)
     return removed

@@ -332,7 +332,7 @@ def test_settings_belong_to_the_queue_and_not_to_a_client(
     assert other.stats()["settings"]["visibility"] == 7.5
     other.configure(max_deliveries=2, max_length=None)
     settings = q.stats()["settings"]
-    assert (settings["visibility"], settings["max_deliveries"]) == (7.5, 2)
+    assert (settings["visibility"], settings["max_deliveries"]) == (99, 2)
     assert settings["max_length"] is None and settings["on_full"] == "reject"
     with pytest.raises(TypeError, match="no setting 'speed'"):
         q.configure(speed=3)
@@ -403,6 +403,7 @@ def test_invalid_arguments_are_refused_before_sending(
     q.put(memoryview(b"a"))  # type: ignore[arg-type]
     refused: list[dict[str, Any]] = [
         {"delay": -1}, {"ttl": 0}, {"priority": 128}, {"dedup_id": ""}, {"group": "x" * 256},
+        {"delay": 2, "ttl": 1},
         {"delay": float("nan")},
     ]  # fmt: skip
     for more in refused:

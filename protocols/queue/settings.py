@@ -1,0 +1,101 @@
+"""Decides which of the values that a queue was given for a setting is in force.
+
+| Rank | Source | Set by |
+|---|---|---|
+| 1 | `configured` | `ConfigureSettings` |
+| 2 | `inherited` | `Declare` and `Configure`, which do not say who chose a value |
+| 3 | `passed` | `DeclareSettings`: the latest value that a program passed |
+| 4 | `defaults` | `DeclareSettings`: an adapter's own default |
+| 5 | `DEFAULTS` | |
+
+An outranked value is kept, so a reset needs no restart of the programs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from .messages import Declaration, QueueSettings, SomeSettings
+
+Values: TypeAlias = dict[str, int]
+"""By the names of the fields of `SomeSettings`."""
+
+NAMES: tuple[str, ...] = SomeSettings.__struct_fields__
+
+
+def values_of(settings: SomeSettings) -> Values:
+    return {name: value for name, value in asdict(settings).items() if value is not None}
+
+
+def all_values(settings: QueueSettings, dead_retention_us: int) -> Values:
+    values = asdict(settings) | {"dead_retention_us": dead_retention_us}
+    return {name: values[name] for name in NAMES}
+
+
+def with_values(settings: QueueSettings, values: Values) -> tuple[QueueSettings, int]:
+    """Return the changed settings, and the retention of dead letters."""
+    others = dict(values)
+    dead_retention_us = others.pop("dead_retention_us", 0)
+    return replace(settings, **others), dead_retention_us
+
+
+DEFAULTS = all_values(QueueSettings(), dead_retention_us=0)
+
+
+def mask_of(passed: Iterable[str], defaults: Iterable[str]) -> int:
+    """Name these settings as `Put.expects` does."""
+    bits = [NAMES.index(name) for name in passed]
+    bits += [len(NAMES) + NAMES.index(name) for name in defaults]
+    return sum(1 << bit for bit in bits)
+
+
+class Sources(msgspec.Struct, array_like=True, frozen=True):
+    """A queue's values, by their source. A change makes a copy, so snapshots can share it."""
+
+    configured: Values = {}
+    inherited: Values = {}
+    passed: Values = {}
+    defaults: Values = {}
+
+    @classmethod
+    def of_stored(cls, stored: Values) -> Sources:
+        """The sources of a queue that has only had `Declare` and `Configure`."""
+        return cls(inherited=_changes(DEFAULTS, stored))
+
+    def in_force(self) -> Values:
+        return DEFAULTS | self.defaults | self.passed | self.inherited | self.configured
+
+    def outranking(self) -> tuple[str, ...]:
+        """The settings for which a program's value has no effect."""
+        return tuple(name for name in NAMES if name in self.configured or name in self.inherited)
+
+    def declared(self, declaration: Declaration) -> Sources:
+        former = [item for one in declaration.former for item in values_of(one).items()]
+        return Sources(
+            self.configured,
+            dict(item for item in self.inherited.items() if item not in former),
+            self.passed | values_of(declaration.passed),
+            self.defaults | values_of(declaration.defaults),
+        )
+
+    def reconfigured(self, settings: SomeSettings, reset: tuple[str, ...]) -> Sources:
+        configured = _without(self.configured, reset) | values_of(settings)
+        return replace(self, configured=configured, inherited=_without(self.inherited, reset))
+
+    def replaced(self, stored: Values) -> Sources:
+        """Follow a `Configure`. It has all settings, so only those that it changes count."""
+        changes = _changes(self.in_force(), stored)
+        configured = _without(self.configured, tuple(changes))
+        return replace(self, configured=configured, inherited=self.inherited | changes)
+
+
+def _changes(before: Values, after: Values) -> Values:
+    return {name: value for name, value in after.items() if value != before[name]}
+
+
+def _without(values: Values, names: tuple[str, ...]) -> Values:
+    return {name: value for name, value in values.items() if name not in names}
