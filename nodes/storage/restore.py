@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import secrets
 import shutil
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -186,7 +185,7 @@ def _restore_groups(
     load: Load, replicas: Replicas, initial: Configuration, nodes: Mapping[NodeId, Node]
 ) -> int:
     table = PlacementTable()
-    jump = Jump(time.time_ns() // 1000)
+    jump = Jump()
     groups = 0
 
     def bodies_of(group: GroupId) -> NewBodies:

@@ -204,17 +204,18 @@ def numbers_after_restore(tmp_path, now_us, monkeypatch):
 
 def test_a_second_restore_continues_above_what_the_first_has_issued(tmp_path, monkeypatch):
     saved(tmp_path / "backup")
-    first_us, hour_s = 10**13, 3600
+    first_us, hour_us = 1_800_000_000 * 10**6, 3600 * 10**6
     first = numbers_after_restore(tmp_path, first_us, monkeypatch)
-    second = numbers_after_restore(tmp_path, first_us + hour_s * 10**6, monkeypatch)
-    operations_per_s = {group: (second[group] - first[group]) // hour_s for group in first}
-    assert operations_per_s == {CONTROL: 1_000_000, 1: 1000, 2: 1000}
+    second = numbers_after_restore(tmp_path, first_us + hour_us, monkeypatch)
+    assert (first.pop(CONTROL), second.pop(CONTROL)) == (first_us, first_us + hour_us)
+    assert first and all(first[group] != second[group] for group in first)
+    assert max(*first.values(), *second.values()) < PARTITION_NUMBER_MAX / 25
 
 
 def test_a_restore_jumps_ahead_even_if_the_clock_is_behind(tmp_path, monkeypatch):
     old = saved(tmp_path / "backup")
     numbers = numbers_after_restore(tmp_path, 0, monkeypatch)
-    assert numbers == {group: old[group].replica.number + RISE for group in numbers}
+    assert all(numbers[group] >= old[group].replica.number + RISE for group in old)
 
 
 def test_a_restored_cluster_has_at_most_five_voters(tmp_path: Path) -> None:
