@@ -92,7 +92,7 @@ class FlowControl:
         receivers: Receivers,
         timeouts: ReceiverTimeouts,
         automatic: AutomaticSettlements,
-        on_exhausted: Callable[[Stream, bool, float], None],
+        on_exhausted: Callable[[Stream, float], None],
     ) -> None:
         self._on_exhausted = on_exhausted
         self._registry = registry
@@ -280,10 +280,11 @@ class FlowControl:
             if last_sent > stream.known_token:
                 self._on_missing(stream, last_sent, now)
             elif not is_promised:
-                self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
+                is_exhausted = stream.number in (result.exhausted or ())
+                self._timeouts.on_caught_up(stream, sent_at, is_exhausted)
                 self._on_caught_up(stream, keepalive)
-                if result.exhausted is None or stream.number in result.exhausted:
-                    self._on_exhausted(stream, result.exhausted is not None, now)
+                if is_exhausted:
+                    self._on_exhausted(stream, now)
             if stream.state in (PARKING, RENEWING) and stream.credit_request == keepalive.number:
                 sleeps = not is_promised and self._only_waits(stream)
                 self._streams.on_event(stream, Event.PARK_CONFIRMED if sleeps else Event.CHANGE)

@@ -265,7 +265,7 @@ class Receivers:
         """Make a confirming receiver that got nothing the first in its stream again."""
         del receiver.stream.confirming[receiver]
         receiver.is_queued = True
-        receiver.read_at = receiver.none_ready_at = receiver.unserved_at = NEVER
+        receiver.read_at = receiver.none_ready_at = NEVER
         receiver.last_release = None
         receiver.stream.receivers.appendleft(receiver)
 

@@ -364,7 +364,6 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     - `overdue_at`: when its time ran out. `timeouts.py` then reads the queue (`is_reading`).
     - `closing`, `last_release`: the closed streams, and then the release, that this read follows.
     - `read_at`, `none_ready_at`: the first response to such a read, and the first with no message.
-    - `unserved_at`: the first keepalive response after that with nothing on its way.
     """
 
     operation: Message = Query()
@@ -383,7 +382,6 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     last_release: int | None = None
     read_at: float = NEVER
     none_ready_at: float = NEVER
-    unserved_at: float = NEVER
 
     @property
     def is_direct_write(self) -> bool:  # type: ignore[override]

@@ -26,10 +26,6 @@ from .streams import Streams
 
 POLL_S = 0.03
 
-OLDER_LEADER_S = 0.25
-"""Nodes before 0.4 do not say that their ready messages are for others. The client assumes so once
-they have leased it none for this long, plus the time of two commits."""
-
 
 class EmptyOrUnavailable(Empty, Unavailable):
     """A `get` timed out, and the leader did not say whether the queue is empty."""
@@ -75,21 +71,13 @@ class ReceiverTimeouts:
         self._streams.mark_changed(stream)
         self._registry.keepalive_soon(stream.queue)
 
-    def on_caught_up(
-        self, stream: Stream, sent_at: float, exhausted: tuple[int, ...] | None, now: float
-    ) -> None:
+    def on_caught_up(self, stream: Stream, sent_at: float, is_exhausted: bool) -> None:
         """A keepalive's response shows that nothing is on its way to the stream."""
         if stream.buffer:
             return
         for receiver in list(stream.overdue):
             if sent_at < receiver.read_at:
                 continue
-            receiver.unserved_at = min(receiver.unserved_at, now)
-            if exhausted is None:
-                wait_s = OLDER_LEADER_S + 2 * stream.queue.response_s
-                is_exhausted = sent_at > receiver.unserved_at + wait_s
-            else:
-                is_exhausted = stream.number in exhausted
             if is_exhausted or sent_at >= receiver.none_ready_at:
                 self._receivers.resolve(receiver, EMPTY)
 

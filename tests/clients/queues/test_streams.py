@@ -814,8 +814,7 @@ def test_a_deposed_leader_cannot_say_that_a_queue_is_empty(cluster) -> None:
     assert isinstance(receiver.result, Unavailable)
 
 
-@pytest.mark.parametrize(("exhausted", "wait_s"), [((1,), 0.02), (None, 0.4)])
-def test_a_get_ends_if_the_ready_messages_are_for_others(cluster, monkeypatch, exhausted, wait_s):
+def test_a_get_ends_if_the_ready_messages_are_for_others(cluster, monkeypatch):
     user = QueueClient(cluster)
     fill(user, "jobs", 1)
     cluster.holds_back = True
@@ -823,12 +822,10 @@ def test_a_get_ends_if_the_ready_messages_are_for_others(cluster, monkeypatch, e
     monkeypatch.setattr(
         cluster,
         "_credit_updated",
-        lambda *request: msgspec.structs.replace(
-            respond(*request), promised=(), exhausted=exhausted
-        ),
+        lambda *request: msgspec.structs.replace(respond(*request), promised=(), exhausted=(1,)),
     )
     receiver = user.get("jobs", timeout=0)
-    user.pass_time(wait_s, step=0.01)
+    user.pass_time(0.02, step=0.01)
     assert is_empty(receiver)
 
 
@@ -844,25 +841,6 @@ def test_a_get_waits_for_the_commit_of_its_lease_on_a_slow_disk(cluster, timeout
     user.pass_time(0.2, step=0.01)
     assert bodies(receiver) == [b"0"]
     assert not any(row.resend for row in credit_updates(cluster)), "nothing was lost"
-
-
-def test_it_allows_for_that_commit_under_a_leader_that_promises_nothing(cluster, monkeypatch):
-    user = QueueClient(cluster)
-    fill(user, "jobs", 2)
-    (lease,) = user.get("jobs").result
-    lease.queue.response_s = 0.4
-    respond = cluster._credit_updated
-    monkeypatch.setattr(
-        cluster,
-        "_credit_updated",
-        lambda *request: msgspec.structs.replace(respond(*request), promised=None, exhausted=None),
-    )
-    cluster.holds_back = True
-    receiver = user.get("jobs", timeout=0)
-    user.pass_time(0.8, step=0.01)
-    cluster.holds_back = False
-    user.pass_time(0.2, step=0.01)
-    assert bodies(receiver) == [b"1"]
 
 
 def test_an_iteration_that_ends_during_its_first_probe_leases_nothing(cluster) -> None:

@@ -28,7 +28,7 @@ from ..receivers import Receivers
 from ..records import Lease, Select, Selector, Stream, Subscription
 from ..registry import QueueRegistry
 from ..streams import Streams
-from ..timeouts import OLDER_LEADER_S, POLL_S
+from ..timeouts import POLL_S
 from .reservations import CLAIM, PROBE, STANDING, Reservation, Role
 from .turns import Choice, Turns
 from .watches import PATIENCE_S, Watch
@@ -124,13 +124,11 @@ class Selection:
                 self._presume_ready(queue)
         self.wake()
 
-    def on_exhausted(self, stream: Stream, is_certain: bool, now: float) -> None:
-        """The leader has no message for this stream's credit, or is too old to say."""
+    def on_exhausted(self, stream: Stream, now: float) -> None:
+        """The leader has no message for this stream's credit."""
         queue = self.queues[stream.queue.name]
         watch = queue.watch
         if watch is None or stream.buffer or not stream.receivers:
-            return
-        if not is_certain and now < queue.claimed_at + OLDER_LEADER_S:
             return
         watch.discard(queue.name)
         if now >= queue.served_at + HOT_S:

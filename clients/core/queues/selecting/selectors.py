@@ -81,9 +81,9 @@ class Selectors:
         due_at = min([selection.due_at for selection in self._selections.values()])
         return None if due_at == NEVER else due_at
 
-    def on_exhausted(self, stream: Stream, is_certain: bool, now: float) -> None:
+    def on_exhausted(self, stream: Stream, now: float) -> None:
         if stream.selector is not None:
-            self._selections[stream.selector].on_exhausted(stream, is_certain, now)
+            self._selections[stream.selector].on_exhausted(stream, now)
 
     def on_offered(self, notification: Offered, now: float) -> None:
         for watch in self._watches():
