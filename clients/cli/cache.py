@@ -219,12 +219,12 @@ def stats(name: str, as_json: bool) -> None:
 def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str, ...]:
     fetches = sum(cacher["misses"].values())
     reads = cacher["hits"] + fetches
-    with_value = cacher.get("reads_with_value")  # older nodes do not count them
+    with_value = cacher["reads_with_value"]
     lines = cacher["lines"]
     return (
         node,
         str(reads),
-        f"{with_value / reads:.1%}" if reads and with_value is not None else "-",
+        f"{with_value / reads:.1%}" if reads else "-",
         str(fetches),
         *(str(lines[letter]) for letter in "MES"),
         *map(str, (len(homes["groups"]), homes["writes"])),

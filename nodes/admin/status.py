@@ -418,7 +418,7 @@ def _share(used_bytes: int | None, limit: int) -> str:
 def _largest_queues(status: Status) -> list[str]:
     """A line for the queue that takes the most disk space, and one for memory if that differs."""
     sizes = {
-        name: (queue.disk_bytes, queue.in_memory)
+        name: (queue.disk_bytes, queue.memory_bytes)
         for _, _, report in status.nodes
         if report
         for name, queue in report.queue.queues.items()
@@ -457,7 +457,7 @@ def _plugins(status: Status) -> list[PluginRow]:
     reports = status.reports
     latest = max(reports.values(), key=lambda report: report.control.commit, default=None)
     in_force = latest.raft.versions if latest else {}
-    installed = {node: one.raft.supported_versions or in_force for node, one in reports.items()}
+    installed = {node: one.raft.supported_versions for node, one in reports.items()}
     return [
         PluginRow(name, in_force.get(name), [n for n in installed if name not in installed[n]])
         for name in sorted(filter(is_removable, set(in_force).union(*installed.values())))
@@ -512,5 +512,5 @@ def _row(node: Node, commits: Mapping[GroupId, int], status: Status) -> list[str
         f"{process.memory_bytes / 2**20:.1f} MiB",
         process.durability,
         "yes" if process.insecure else "no",
-        process.release,
+        process.version,
     ]

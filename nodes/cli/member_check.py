@@ -83,7 +83,7 @@ def _wrong_names(names: Sequence[str], known: Sequence[str], complete: bool) -> 
 
 def _wrong_release(report: Report) -> Iterator[str]:
     process = report.process
-    theirs = process.version or "an older release"
+    theirs = process.version
     ours = version("coterie")
     if theirs == ours:
         theirs += f" (build {process.build})"

@@ -446,7 +446,8 @@ def _has_joined(progress: Progress, name: str) -> bool:
     row = _row(progress, name)
     complete = progress.ring.remaining == 0 and not progress.refill.lacks(name)
     report = progress.reports.get(name)
-    is_joining = report is not None and any(one.code == Cause.JOINING for one in report.reasons)
+    reasons = report.process.health if report is not None else []
+    is_joining = any(one.code == Cause.JOINING for one in reasons)
     return row is None or (_state(row) == "member" and complete and not is_joining)
 
 

@@ -32,7 +32,6 @@ class Cause(StrEnum):
     # Only visible across nodes.
     UNAVAILABLE = "unavailable"
     MAJORITY_LOST = "majority_lost"
-    LAST_REPLICA = "last_replica"
     VOTE_WITHHELD = "vote_withheld"
     UNREACHABLE = "unreachable"
     REPAIRING = "repairing"
@@ -58,7 +57,7 @@ class Cause(StrEnum):
     SLOW_LINK = "slow_link"
 
 
-OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})
+OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST})
 """Some data is unavailable."""
 
 CLUSTER_ERRORS = OUTAGES | {Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
@@ -112,10 +111,6 @@ _GROUP_TEXTS = {
         "start the stopped nodes on their data and check disks and network; "
         "they may be serving out of reach. If their data is lost for good, see 'Lost majority' in"
         " docs/runbook.md",
-    ),
-    Cause.LAST_REPLICA: (
-        "data is unavailable until the last replica of {groups} has been copied",
-        "keep all nodes running and run 'coterie member wait'",
     ),
     Cause.MAJORITY_LOST: (
         "data is unavailable: too many voters of {groups} have lost their data",

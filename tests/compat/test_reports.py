@@ -1,4 +1,4 @@
-"""What the commands and the dashboard show for the recorded reports of every release."""
+"""What the commands and the dashboard show for recorded reports."""
 
 import copy
 import json
@@ -10,10 +10,10 @@ import pytest
 from coterie.nodes.admin.report import Report, Section, decode
 
 from support.recorded_reports import UNRELEASED, load, outputs
-from support.releases import PREVIOUS, RELEASES
+from support.releases import PREVIOUS
 
 
-@pytest.mark.parametrize("release", [*RELEASES, UNRELEASED])
+@pytest.mark.parametrize("release", [PREVIOUS, UNRELEASED])
 def test_the_output_for_a_release_is_as_recorded(release):
     scenes = load(release, "scenes")
     expected = load(release, "outputs")

@@ -1,11 +1,13 @@
 """What `coterie status` says about the queues' memory, disk space and body files."""
 
+import msgspec
 import pytest
 
 from coterie.nodes.admin.refill import Refill
 from coterie.nodes.admin.report import decode
 from coterie.nodes.admin.status import queue_space, summary
 from coterie.nodes.monitoring.reasons import Cause
+from coterie.protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY
 
 from support.reports import diagnosis_of, status_of
 
@@ -59,15 +61,15 @@ def test_each_node_and_the_largest_queues_are_shown(nodes):
 
 
 @pytest.mark.parametrize(
-    ("used", "text"),
+    ("use", "text"),
     [
-        ({"disk_bytes": 70 * MIB}, "disk limit of 80.0 MiB; long ones refuse puts from 70.0 MiB"),
-        ({"disk_bytes": 55 * MIB, "memory_bytes": 15 * MIB}, "--queue-disk-bytes"),
-        ({"memory_bytes": 55 * MIB}, "--queue-memory-bytes"),
+        (QUEUE_DISK.use(70 * MIB, 80 * MIB), "limit of 80.0 MiB; long ones refuse puts from 70.0"),
+        (QUEUE_DISK.use(70 * MIB, 80 * MIB), "--queue-disk-bytes"),
+        (QUEUE_MEMORY.use(55 * MIB, 64 * MIB), "--queue-memory-bytes"),
     ],
 )
-def test_a_limit_is_a_warning_that_does_not_hold_up_replication(nodes, used, text):
-    nodes[1][2]["queue"] |= used
+def test_a_limit_is_a_warning_that_does_not_hold_up_replication(nodes, use, text):
+    nodes[1][2]["process"]["limits"] = msgspec.to_builtins([use])
     status = observed(nodes)
     (problem,) = status.diagnosis.problems
     assert problem.code == Cause.QUEUE_LIMIT and "queues on b are" in problem.message
@@ -99,18 +101,6 @@ def test_a_full_majority_is_told_to_free_space_and_not_to_recover(nodes):
         report["process"]["disk_full"] = True
     (error,) = observed(nodes).diagnosis.errors
     assert "free some space" in error.next_step and "recover" not in error.next_step
-
-
-def test_nodes_of_an_older_release_report_no_disk_space(nodes):
-    for _, _, report in nodes:
-        del report["queue"]["disk_bytes"], report["queue"]["disk_bytes_max"]
-        for group in report["raft"]["groups"].values():
-            del group["missing_bodies"]
-        for queue in report["queue"]["queues"].values():
-            del queue["memory_bytes"], queue["disk_bytes"]
-    status = observed(nodes)
-    assert not status.diagnosis.problems
-    assert " - " in queue_space(status) and "'mail', 9.0 MiB in memory" in queue_space(status)
 
 
 def test_a_short_window_of_idempotency_keys_is_a_warning(nodes):

@@ -50,7 +50,7 @@ def cluster(names="abc", *, voters="abc", holders="abc", silent="", dead="", zon
             },
             "raft": {"groups": groups, "round_trips": times},
             "lock": {"held": 1, "waits": 0},
-            "queue": {"count": 1, "queues": {name: {"bytes": 1}}},
+            "queue": {"count": 1, "queues": {name: {"memory_bytes": 1}}},
             "process": {
                 "health": [], "disk_full": False, "incarnation": "1", "log_write_ms_p99": 1.0,
                 "memory_bytes": 1, "durability": "fsync", "insecure": False, "up_s": 1.0,

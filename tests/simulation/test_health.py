@@ -130,41 +130,38 @@ class Cluster:
         del self.sim.membership.wanted[name]
         self.sim.membership.operator.remove(name, -1, pytest.fail)
 
-    def reports(self, released=False):
-        """`released`: without the fields that the first release lacks."""
+    def reports(self):
         nodes = []
         for name, node in self.nodes.items():
             report = None
             if node.up:
-                report = node.engine.status() | {"process": {"disk_full": False}}
-                if not released:
-                    report["process"]["health"] = msgspec.to_builtins(self.reasons(name))
-                    report["process"]["incarnation"] = f"{node.engine.identity.incarnation:x}"
+                process = {
+                    "disk_full": False,
+                    "health": msgspec.to_builtins(self.reasons(name)),
+                    "incarnation": f"{node.engine.identity.incarnation:x}",
+                }
+                report = node.engine.status() | {"process": process}
             nodes.append((name, name, json.loads(json.dumps(report))))
         return nodes
 
-    def diagnose(self, released=False):
-        earlier = self.reports(released)
+    def diagnose(self):
+        earlier = self.reports()
         self.run(0.2)
         quorum = any(node.leads() for node in self.nodes.values())
-        found = diagnosis_of(self.reports(released), quorum, earlier)
+        found = diagnosis_of(self.reports(), quorum, earlier)
         return {problem.code: problem.groups for problem in found.problems}, found.tolerates
 
 
-both_releases = pytest.mark.parametrize("released", [False, True])
-
-
-@both_releases
-def test_a_wiped_node_is_unhealthy_until_its_last_group_is_refilled(released):
+def test_a_wiped_node_is_unhealthy_until_its_last_group_is_refilled():
     cluster = Cluster()
     cluster.wipe("node2")
     cluster.starve("node2", 3)
     cluster.run(4, healthy=["node1", "node3"], unhealthy=["node2"])
     assert cluster.health("node2") == {"not_voter": (3,)}
-    assert cluster.diagnose(released) == ({"not_voter": (3,)}, 0)
+    assert cluster.diagnose() == ({"not_voter": (3,)}, 0)
     cluster.starve("node2")
     cluster.until_healthy()
-    assert cluster.diagnose(released) == ({}, 1)
+    assert cluster.diagnose() == ({}, 1)
 
 
 @pytest.mark.parametrize("nodes", [3, 4, 7])
@@ -269,9 +266,8 @@ def test_a_new_node_becomes_healthy_once_when_it_has_its_whole_share():
     assert list(cluster.raft(new).groups) == share and len(share) > 3
 
 
-@both_releases
 @pytest.mark.parametrize("empty_appends", [False, True])
-def test_contact_with_the_leader_does_not_make_a_restarted_node_healthy(released, empty_appends):
+def test_contact_with_the_leader_does_not_make_a_restarted_node_healthy(empty_appends):
     cluster = Cluster()
     name = cluster.others(cluster.leader(1))[0]
     cluster.nodes[name].crash()
@@ -280,7 +276,7 @@ def test_contact_with_the_leader_does_not_make_a_restarted_node_healthy(released
     cluster.nodes[name].start()
     cluster.starve(name, 1, empty_appends=empty_appends)
     cluster.run(2, unhealthy=[name])
-    assert cluster.diagnose(released) == ({"behind": (1,)}, 0)
+    assert cluster.diagnose() == ({"behind": (1,)}, 0)
     cluster.starve(name)
     cluster.until_healthy()
 
@@ -409,33 +405,31 @@ def test_a_group_that_has_a_leader_but_cannot_commit_is_unavailable():
     assert (error.code, error.groups) == ("unavailable", (1,))
 
 
-@both_releases
-def test_leaderless_partitions_are_reported_although_group_0_serves(released):
+def test_leaderless_partitions_are_reported_although_group_0_serves():
     cluster = Cluster(5)
     survivor, first, second = cluster.holders(1)
-    assert cluster.diagnose(released) == ({}, 1)
+    assert cluster.diagnose() == ({}, 1)
     cluster.nodes[first].crash(power=False)
     cluster.run(1)
-    assert cluster.diagnose(released) == ({"unreachable": ()}, 0)
+    assert cluster.diagnose() == ({"unreachable": ()}, 0)
     cluster.nodes[second].crash(power=False)
     cluster.run(3)
     groups = cluster.health(survivor)["no_leader"]
     assert 1 in groups and 0 not in groups
-    assert 1 in cluster.diagnose(released)[0]["unavailable"]
+    assert 1 in cluster.diagnose()[0]["unavailable"]
     for name in (first, second):
         cluster.nodes[name].wipe()
         cluster.nodes[name].start()
     cluster.run(2, unhealthy=[survivor, first, second])
-    assert 1 in cluster.diagnose(released)[0]["majority_lost"]
+    assert 1 in cluster.diagnose()[0]["majority_lost"]
 
 
-@both_releases
-def test_two_lost_disks_of_three_call_for_recovery(released):
+def test_two_lost_disks_of_three_call_for_recovery():
     cluster = Cluster()
     cluster.wipe("node2")
     cluster.wipe("node3")
     cluster.run(3)
-    (error,) = diagnosis_of(cluster.reports(released), quorum=False).errors
+    (error,) = diagnosis_of(cluster.reports(), quorum=False).errors
     assert error.code == "majority_lost" and "coterie recover" in error.next_step
     assert f"groups 0 to {PARTITIONS}" in error.message
 
@@ -456,9 +450,6 @@ def test_a_second_lost_disk_during_a_refill_calls_for_recovery():
     (error,) = diagnosis_of(nodes, quorum=True).errors
     assert (error.code, error.groups) == ("majority_lost", (3,))
     assert "coterie recover" in error.next_step
-    # As a survivor of an earlier release does, which then refills the learner.
-    nodes[0][2]["raft"]["groups"]["3"] |= {"role": "leader", "leader": "node1"}
-    assert [error.code for error in diagnosis_of(nodes, quorum=True).errors] == ["last_replica"]
 
 
 def test_the_grace_of_a_hung_leader_does_not_shorten_the_allowance_for_elections():
@@ -562,7 +553,7 @@ def test_a_node_that_detects_its_rollback_gets_no_lag_allowance():
 def test_full_disks_are_a_warning_until_they_are_a_majority():
     cluster = Cluster()
     cluster.run(0.2)
-    nodes = cluster.reports(released=True)
+    nodes = cluster.reports()
     nodes[0][2]["process"]["disk_full"] = True
     found = diagnosis_of(nodes, quorum=True)
     assert [p.code for p in found.problems] == ["disk_full"]
@@ -572,7 +563,7 @@ def test_full_disks_are_a_warning_until_they_are_a_majority():
 
 
 def test_a_second_cluster_id_is_an_error():
-    nodes = Cluster().reports(released=True)
+    nodes = Cluster().reports()
     nodes[0][2]["cluster"] = 0xABC
     (error,) = diagnosis_of(nodes, quorum=True).errors
     assert "node1 is in cluster 0000000000000abc" in error.message

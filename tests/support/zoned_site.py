@@ -79,7 +79,9 @@ class Site:
             report = None
             if node.up:
                 health = msgspec.to_builtins(node._health.check(node.now()))
-                report = node.engine.status() | {"process": {"disk_full": False, "health": health}}
+                incarnation = f"{node.engine.identity.incarnation:x}"
+                process = {"disk_full": False, "health": health, "incarnation": incarnation}
+                report = node.engine.status() | {"process": process}
             nodes.append((name, name, json.loads(json.dumps(report))))
         return diagnosis_of(nodes, self.leader(0) is not None)
 

@@ -1,8 +1,4 @@
-"""The state of one Raft group, from the reports of its replicas.
-
-Nodes of the first release report neither their health nor their incarnation, so each replica is
-also checked against the Raft state in the other reports.
-"""
+"""The state of one Raft group, from the reports of its replicas."""
 
 from __future__ import annotations
 
@@ -88,10 +84,7 @@ class GroupView:
         """Why the group cannot serve, if it cannot."""
         intact = [name for name in self.voters if not self._wiped(name)]
         if self.voters and self.spare(intact) < 0:
-            # Before release 0.2, the last of two voters could lead on with the learner's vote.
-            leads = any(self._replicas.get(name, NO_REPLICA).leads for name in intact)
-            heals = quorum and leads and len(self.voters) == 2 < len(self.members)
-            return Cause.LAST_REPLICA if heals else Cause.MAJORITY_LOST
+            return Cause.MAJORITY_LOST
         writable = self.spare([name for name in intact if not self._disk_full(name)]) >= 0
         serves = quorum if self.number == CONTROL else self.led
         stalled = sampled_before and self._stalled()
@@ -110,7 +103,7 @@ class GroupView:
             and state.commit <= self._goal < state.last_index
             and any(
                 reason.code == Cause.BEHIND and self.number in reason.groups
-                for reason in self._reports[name].reasons
+                for reason in self._reports[name].process.health
             )
             for name, state in self._replicas.items()
         )
@@ -137,7 +130,7 @@ class GroupView:
             and not self._replicas[name].missing_bodies
             and not any(
                 self.number in reason.groups or reason.code == Cause.DISK_HANGS
-                for reason in self._reports[name].reasons
+                for reason in self._reports[name].process.health
             )
         ]
 
@@ -151,8 +144,5 @@ class GroupView:
         if not recorded:
             return False
         if report is not None:
-            if report.process.incarnation is not None:
-                return int(report.process.incarnation, 16) != recorded
-            if not report.control.last_index:
-                return True
+            return int(report.process.incarnation, 16) != recorded
         return name in self._control and self._control[name].incarnation not in (0, recorded)

@@ -15,7 +15,7 @@ def warnings(
     """One for each limit, with the figures of its fullest node. `shown` may hide names."""
     high: dict[str, dict[str, Use]] = {}
     for node, report in reports.items():
-        for use in report.limit_uses:
+        for use in report.process.limits:
             # A full disk has a reason of its own, and no higher limit would help.
             is_explained = use.limit == QUEUE_DISK.name and report.process.disk_full
             if use.ratio >= WARNING_SHARE and not is_explained:

@@ -1,4 +1,4 @@
-"""Compares the keys that the nodes say they have loaded. Older releases do not say."""
+"""Compares the keys that the nodes say they have loaded."""
 
 from __future__ import annotations
 
@@ -79,8 +79,7 @@ def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
         yield Reason(
             Cause.KEYS,
             "the cluster key still opens every port, because not every member's own key is listed",
-            "give each member a key with 'coterie keys add' and start it; the cluster version"
-            " must be 5 or more",
+            "give each member a key with 'coterie keys add' and start it",
         )
 
 

@@ -40,7 +40,7 @@ def problems(
 def _node_problems(report: Report, groups: Sequence[GroupView]) -> list[Reason]:
     name = report.node
     # `missing_bodies` reports these, together with repairs.
-    own = [reason for reason in report.reasons if reason.code != Cause.BODIES_MISSING]
+    own = [reason for reason in report.process.health if reason.code != Cause.BODIES_MISSING]
     if report.process.disk_full:
         return own  # it follows no leader, for that reason alone
     if name in groups[CONTROL].members and report.raft.waiting_for:

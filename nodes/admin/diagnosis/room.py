@@ -17,7 +17,7 @@ from .zones import dead_members
 
 
 class Forecast:
-    """Predicts the moves after the loss of a node. Nodes before release 0.8 report no room."""
+    """Predicts the moves after the loss of a node."""
 
     def __init__(self, reports: Mapping[str, Report]) -> None:
         rooms = {node: one.placement.room for node, one in reports.items() if one.placement.room}

@@ -63,7 +63,7 @@ class NodeCache(msgspec.Struct):
     limit_bytes: int
     evictions: int
     store: StoreHealth | None
-    reads_with_value: int | None = None
+    reads_with_value: int = 0
     volatile_bytes: int = 0
     volatile_limit_bytes: int = 0
 

@@ -215,7 +215,7 @@ def test_a_second_restore_continues_above_what_the_first_has_issued(tmp_path, mo
 def test_a_restore_jumps_ahead_even_if_the_clock_is_behind(tmp_path, monkeypatch):
     old = saved(tmp_path / "backup")
     numbers = numbers_after_restore(tmp_path, 0, monkeypatch)
-    assert all(numbers[group] >= old[group].replica.number + RISE for group in old)
+    assert all(numbers[group] >= old[group].replica.number + RISE for group in numbers)
 
 
 def test_a_restored_cluster_has_at_most_five_voters(tmp_path: Path) -> None:

@@ -39,8 +39,7 @@ function withRecentCounts(nodes) {
 
 /** The share of reads that found a value. */
 function hitRate(counts) {
-  const known = counts.filter((one) => one.reads_with_value != null);
-  const sum = (value) => known.reduce((total, one) => total + value(one), 0);
+  const sum = (value) => counts.reduce((total, one) => total + value(one), 0);
   return percent(sum((one) => one.reads_with_value), sum(reads));
 }
 
