@@ -1,5 +1,6 @@
 """The Celery application of the tests. Tasks record each run in a file, outside the cluster."""
 
+import ctypes
 import os
 import time
 from pathlib import Path
@@ -10,7 +11,7 @@ from celery.worker.request import Request
 from coterie.clients.contrib.celery import large_messages
 
 app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
-app.conf.task_acks_late = True
+app.conf.task_acks_late = "TEST_EARLY_ACK" not in os.environ
 app.conf.control_queue_expires = app.conf.event_queue_expires = 1
 app.conf.beat_schedule = {"tick": {"task": "record", "schedule": 0.2, "args": ["tick"]}}
 app.conf.worker_soft_shutdown_timeout = float(os.environ.get("TEST_SOFT_SHUTDOWN_S", 0))
@@ -35,6 +36,19 @@ def record(self, label, seconds=0):
     while time.monotonic() < end:
         time.sleep(0.01)
     return label
+
+
+@app.task(name="hold")
+def hold(label):
+    record(label)
+    while not Path(os.environ["TEST_RUNS"] + ".go").exists():
+        time.sleep(0.01)
+
+
+@app.task(name="keep_gil")
+def keep_gil(label, seconds):
+    record(label)
+    ctypes.PyDLL(None).sleep(seconds)
 
 
 @app.task(name="sum")

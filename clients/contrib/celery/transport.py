@@ -21,12 +21,14 @@ from kombu.utils import json
 
 from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
+from ....bus.unpatched import os_rlock
 from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
 from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
+from ..workers.starts import Starts
 from . import large_messages
 from .broker import leftovers
 from .broker.arguments import QueueArguments
@@ -95,6 +97,8 @@ class Channel(virtual.Channel):
         self._positions = itertools.count()
         self._large: LargeMessages = connection.large_messages
         self._unacked = Unacked()
+        self._counting = os_rlock()
+        self._starts = Starts(self._cluster.client._channel)
         self._unbound: dict[str, str] = {}
         """The queue that stands in for each reply queue; see replies.py."""
         self._replies: list[Message] = []
@@ -510,15 +514,34 @@ class Channel(virtual.Channel):
                 self._large.free(held.large_key)
 
     def start_task(self, tag: int) -> bool:
-        """Return False if `drain` has returned the task. Any thread may call it."""
+        """Return False if the task has gone back to its queue, and must not run.
+
+        It goes back if its queue is paused or its lease is in doubt. Any thread may call this.
+        """
+        if (message := self._unacked.message(tag)) and not self._may_start(message):
+            self._unacked.give_back(tag)
+            self._count_unacked()
         return self._unacked.start(tag)
 
-    def has_returned(self, tag: int) -> bool:
-        return self._unacked.has_returned(tag)
+    def _may_start(self, message: Message) -> bool:
+        outage = self._cluster.outage
+        if outage.ongoing:
+            return self._starts.is_certain(message)
+        try:
+            with outage.watch():
+                return self._starts.may_start(message)
+        except CoterieError as error:
+            logger.warning("Returning %r, whose lease is in doubt: %s", message, error)
+            return False
 
-    def return_task(self, tag: int) -> None:
-        """For a task that has passed `start_task`, but will not run."""
-        self._unacked.give_back(tag)
+    def forget_returned(self, tag: int) -> bool:
+        """Return whether the task has gone back to its queue. The caller must then drop it."""
+        return self._unacked.forget_returned(tag)
+
+    def ack_now(self, tag: int) -> None:
+        """Return once the ack has left this process. Any thread may call it."""
+        self.basic_ack(tag)
+        self._settlements.flush(self._cluster.client._channel)
 
     def drain(self, unstarted: bool) -> None:
         """Fetch no more, and return what was fetched. With `unstarted`, also return the delivered
@@ -529,7 +552,8 @@ class Channel(virtual.Channel):
                 self._unacked.return_unstarted()
 
     def _count_unacked(self) -> None:
-        self._fetcher.set_unacked(len(self._unacked))
+        with self._counting:  # or a pool thread's count could be replaced by an older one
+            self._fetcher.set_unacked(len(self._unacked))
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in self._unacked.tags() if multiple else [delivery_tag]:
@@ -548,8 +572,7 @@ class Channel(virtual.Channel):
             self._count_unacked()
 
     def basic_recover(self, requeue: bool = False) -> None:
-        taken = filter(None, map(self._unacked.take, self._unacked.tags()))
-        self._settlements.release(held.message for held in taken)
+        self._settlements.release(held.message for held in self._unacked.take_all())
         self._settlements.wait()
         self._count_unacked()
 

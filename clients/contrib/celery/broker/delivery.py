@@ -17,7 +17,7 @@ from .....protocols.queue.messages import RELEASE
 from ....core.queues.records import SettleRequest
 from ....errors import CoterieError
 from ....queues.message import Message
-from ....runtime.channel import Channel
+from ....runtime.channel import Channel, on_loop
 from ....runtime.sync_api import blocking
 from ..outage import Outage
 
@@ -75,6 +75,13 @@ class Settlements:
         for message in messages:
             self.add(message, RELEASE)
 
+    def flush(self, channel: Channel) -> None:
+        """Wait until all have been written to their connections, but not for the responses."""
+        with self._lock:
+            self._send()
+        with contextlib.suppress(CoterieError):  # the client has closed
+            _Completion(channel).flush()
+
     def wait(self) -> None:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
         with self._lock:
@@ -106,7 +113,7 @@ class Settlements:
 
 
 class _Completion:
-    """Blocks a thread or greenlet until requests that were started earlier have responses."""
+    """Blocks a thread or greenlet until earlier requests have left, or have responses."""
 
     def __init__(self, channel: Channel) -> None:
         self._impl = self
@@ -124,7 +131,12 @@ class _Completion:
         )
         return done and not any(isinstance(one.result, CoterieError) for one in requests)
 
+    @on_loop()
+    async def _flush(self) -> None:
+        self._channel.driver._send()
+
     wait = blocking(_wait)
+    flush = blocking(_flush)
 
 
 class Wakeup:

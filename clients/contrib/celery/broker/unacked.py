@@ -36,6 +36,10 @@ class Unacked:
     def add(self, tag: int, held: Held) -> None:
         self._held[tag] = held
 
+    def message(self, tag: int) -> Message | None:
+        held = self._held.get(tag)
+        return held and held.message
+
     def take(self, tag: int) -> Held | None:
         """Only one caller gets it."""
         held = self._held.pop(tag, None)
@@ -49,10 +53,18 @@ class Unacked:
             self._started.discard(tag)
         elif self._is_returning:
             self.give_back(tag)
-        return not self.has_returned(tag)
+        return not self.forget_returned(tag)
 
-    def has_returned(self, tag: int) -> bool:
-        return tag in self._returned
+    def forget_returned(self, tag: int) -> bool:
+        """Return whether the task has gone back to its queue. The caller must then drop it."""
+        is_returned = tag in self._returned
+        self._returned.discard(tag)
+        return is_returned
+
+    def take_all(self) -> list[Held]:
+        """For a caller that releases them. The unstarted ones will not pass `start`."""
+        self._returned.update(self._held.keys() - self._started)
+        return [held for held in map(self.take, self.tags()) if held]
 
     def return_unstarted(self) -> None:
         """Release all that have not passed `start`, and any that ask later."""

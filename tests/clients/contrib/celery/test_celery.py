@@ -11,6 +11,7 @@ from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -20,7 +21,7 @@ from kombu import Queue
 from coterie.clients.contrib.celery import _optional_hello
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
-from coterie.clients.contrib.celery.worker import draining
+from coterie.clients.contrib.celery.worker import starting
 
 from support.processes import until
 
@@ -193,9 +194,9 @@ def test_a_returned_task_is_not_checked_for_its_expiry(site):
     site.task("record", "a").delay()
     handled = []
     with site.app.connection() as connection:
-        request = SimpleNamespace(message=Queue("celery")(connection).get(no_ack=False))
-        draining._unless_returned(handled.append, request)
+        request = Mock(message=Queue("celery")(connection).get(no_ack=False))
+        starting._unless_returned(handled.append, request)
         request.message.channel.drain(unstarted=True)
-        draining._unless_returned(handled.append, request)
+        starting._unless_returned(handled.append, request)
         until(site.queue.qsize, "it is back")
     assert handled == [request]

@@ -18,9 +18,10 @@ from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from kombu import Exchange, Queue
 
+import coterie.clients.contrib.celery  # noqa: F401  (registers the URL scheme)
 from coterie import Empty, TooLarge
 
-from support.processes import until
+from support.processes import holds_for, until
 
 LEASE = 4
 LONG_S = 2.5 * LEASE
@@ -367,3 +368,56 @@ def test_a_cold_shutdown_ends_cleanly_and_returns_all_tasks(site):
     worker.send_signal(signal.SIGQUIT)
     worker.wait(WAIT)
     assert site.queue.stats()["ready"] == 4
+
+
+POOLS = ["-P prefork -c 1", "-P threads -c 1", "-P solo", "-P gevent -c 1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", [*POOLS, "--autoscale 2,0"])
+def test_a_paused_queue_starts_no_prefetched_task(site, pool):
+    busy = 2 if "autoscale" in pool else 1
+    for number in range(8):
+        site.task("hold", f"task{number}").delay()
+    site.start(f"worker {pool} -n a@test --without-mingle")
+    until(lambda: len(site.runs()) == busy, "the first tasks", WAIT)
+    until(lambda: site.queue.stats()["leased"] > busy, "the prefetch")
+    site.queue.pause()
+    holds_for(0.5, lambda: len(site.runs()) == busy)
+    site.log.with_suffix(".go").touch()
+    until(lambda: not site.queue.stats()["leased"], "the prefetched tasks are back")
+    assert len(site.runs()) == busy
+    assert site.app.control.inspect(["a@test"], timeout=WAIT).reserved() == {"a@test": []}
+    site.queue.resume()
+    until(site.drained, "the rest", WAIT)
+    assert [len(runs) for runs in site.runs().values()] == [1] * 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [2], indirect=True)
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_stalled_worker_starts_no_task_whose_lease_has_ended(site, pool):
+    site.env["TEST_EARLY_ACK"] = "1"
+    site.task("hold", "long").delay()
+    for number in range(3):
+        site.task("record", f"short{number}").delay()
+    worker = site.start(f"worker {pool} -n a@test --without-mingle")
+    until(site.runs, "the long task", WAIT)
+    until(lambda: {"acked": 1, "leased": 3}.items() <= site.queue.stats().items(), "its ack")
+    os.killpg(worker.pid, signal.SIGSTOP)
+    for _ in range(3):
+        site.queue.get(timeout=WAIT).ack()
+    site.log.with_suffix(".go").touch()
+    os.killpg(worker.pid, signal.SIGCONT)
+    assert site.task("record", "last").delay().get(WAIT) == "last"
+    assert list(site.runs()) == ["long", "last"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", POOLS[1:])
+def test_an_early_ack_leaves_before_its_task_can_block_the_worker(site, pool):
+    site.env["TEST_EARLY_ACK"] = "1"
+    site.task("keep_gil", "long", WAIT).delay()
+    site.start(f"worker {pool} -n a@test --without-mingle")
+    until(site.runs, "the task", WAIT)
+    until(lambda: site.queue.stats()["acked"], "its ack", 10)

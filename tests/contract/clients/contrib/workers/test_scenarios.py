@@ -4,6 +4,8 @@ A new adapter gets a column in `worker_sites.MODULES`. A new scenario runs for a
 it says why one cannot apply.
 """
 
+import os
+import signal
 import time
 import urllib.request
 from collections import defaultdict
@@ -99,6 +101,39 @@ def test_a_worker_that_stops_takes_nothing_more_and_returns_the_unstarted(site_o
         assert worker.wait(30) == 0
     assert site.lines("done") == ["held"]
     site.until(acked=1, leased=0, ready=10, failed=0)
+
+
+@scenario()
+def test_a_paused_queues_worker_starts_nothing_that_it_has_prefetched(site_on, cluster):
+    site = site_on(cluster, "lease=600", processes=1, threads=1)
+    site.app.send("hold")
+    site.app.send("count", [(number,) for number in range(5)])
+    with site.worker():
+        until(lambda: site.lines("started"), "the long job")
+        site.queue.pause()
+        holds_for(0.5, lambda: not site.lines("done"))
+        site.touch("go")
+        site.until(acked=1, leased=0, ready=5)
+        assert site.lines("done") == ["held"]
+        site.queue.resume()
+        site.until(acked=6, failed=0)
+    assert sorted(site.lines("done")) == [*"01234", "held"]
+
+
+@scenario()
+def test_a_worker_that_has_stalled_starts_no_job_that_another_has_taken(site_on, cluster):
+    site = site_on(cluster, "lease=2", processes=1, threads=1)
+    site.app.send("hold")
+    site.app.send("count", [(number,) for number in range(3)])
+    with site.worker() as worker:
+        until(lambda: site.lines("started"), "the long job")
+        os.killpg(worker.pid, signal.SIGSTOP)
+        for _ in range(4):
+            site.queue.get(timeout=30).ack()
+        site.touch("go")
+        os.killpg(worker.pid, signal.SIGCONT)
+        assert site.app.results(site.app.send("count", [(9,)])) == [9]
+    assert site.lines("done") == ["held", "9"]
 
 
 @scenario()

@@ -7,6 +7,7 @@ import pytest
 from kombu import Connection, Queue
 
 import coterie
+import coterie.clients.contrib.celery
 
 from support.processes import until
 

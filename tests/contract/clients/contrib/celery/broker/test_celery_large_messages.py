@@ -6,6 +6,8 @@ import pytest
 from celery import Celery
 from kombu import Connection, Queue
 
+import coterie.clients.contrib.celery  # noqa: F401  (registers the URL scheme)
+
 from support.processes import until
 
 TEXT = "x" * 3_000_000
