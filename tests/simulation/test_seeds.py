@@ -13,6 +13,7 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import KINDS, Summary, simulate
 from coterie.bench.verification.simulation.workloads import memoize
+from coterie.protocols.versions import OLDEST
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +73,7 @@ def has_most_programs(one: Scenario) -> bool:
 
 
 def nests_in_an_old_cluster(one: Scenario) -> bool:
-    return bool(one.drawn.detection) and one.deployment.first_version == 1
+    return bool(one.drawn.detection) and one.deployment.first_version == OLDEST
 
 
 @pytest.mark.parametrize("is_wanted", [has_most_programs, nests_in_an_old_cluster])
