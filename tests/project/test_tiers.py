@@ -36,14 +36,23 @@ def test_ci_full_runs_each_part_once(root):
 
 @pytest.mark.slow
 def test_the_tiers_run_every_test_once(root, everything):
-    parts = [f"--part={part}" for part in tiers.OF_TESTS if part in tiers.PARTS]
-    assert collect(root) + collect(root, "--part=gate") + collect(root, *parts) == everything
+    shared = collect(root) + collect(root, "--part=gate")
+    shared += collect(root, *(f"--part={part}" for part in tiers.PARTS))
+    assert not shared - everything
+    left_out = map(tiers.mirrored, everything - shared)
+    assert [test for test in left_out if not tiers.matches(tiers.RUN_APART, test)] == []
+
+
+@pytest.mark.parametrize("pattern", tiers.RUN_APART.split())
+def test_a_script_names_what_runs_apart(root, pattern):
+    scripts = " ".join(path.read_text() for path in root.glob(".ci/*") if path.is_file())
+    assert pattern.rpartition("/")[2].replace("*", "-k ") in scripts
 
 
 @pytest.mark.slow
 def test_a_renamed_test_does_not_leave_its_part(everything):
     tables = [tiers.LEFT_TO_THE_GATE, tiers.QUICK_ON_SOCKETS, tiers.SLOW_IN_THE_GATE]
-    tables += [tiers.COUNT_AS_SLOW, *(part.tests for part in tiers.PARTS.values())]
+    tables += [tiers.COUNT_AS_SLOW, tiers.RUN_APART, *(part.tests for part in tiers.PARTS.values())]
     assert unused_patterns(tables, list(map(tiers.mirrored, everything))) == []
 
 
@@ -53,28 +62,36 @@ def test_a_renamed_source_file_does_not_leave_its_part(root):
 
 
 def unused_patterns(tables, names):
-    patterns = " ".join(tables).split()
+    patterns = " ".join(tables).replace("!", "").split()
     return [one for one in patterns if not any(tiers.matches(one, name) for name in names)]
 
 
-def test_some_change_selects_each_part_that_is_not_left_to_a_release():
-    selected = {name for name, part in tiers.PARTS.items() if part.covers}
-    selected |= {*tiers.ANY_CHANGE, *tiers.OTHERWISE}
-    assert tiers.PARTS.keys() - selected == set(tiers.BEFORE_A_RELEASE)
+def test_some_change_selects_each_part_but_that_of_a_release():
+    assert [name for name, part in tiers.PARTS.items() if not part.covers] == ["release"]
+
+
+def test_each_source_file_selects_tests_with_real_processes(root):
+    files = output(root, "git", "ls-files", *tiers.SOURCE.split()).split()
+    real = {"adapters", "clients", "nodes"}
+    assert [file for file in files if real.isdisjoint(affected.parts_for(file))] == []
 
 
 @pytest.mark.parametrize(
     ("path", "parts"),
     [
-        ("protocols/mesi/home/home.py", {"cache", *tiers.ANY_CHANGE}),
-        ("nodes/gateway/queues.py", {"queues", "http", "openapi", *tiers.ANY_CHANGE}),
-        ("clients/core/core.py", {"clients", *tiers.ANY_CHANGE}),
-        ("protocols/new_protocol/plugin.py", {"faults", *tiers.ANY_CHANGE}),
-        ("docs/runbook.md", {"manual", "runbook"}),
-        ("tests/nodes/sockets/test_backup.py", {"storage"}),
+        ("protocols/mesi/home/home.py", {"clients", "compat", "simulation"}),
+        ("protocols/queue/backlog/new.py", {"clients", "compat", "nodes", "simulation"}),
+        ("protocols/new_protocol/plugin.py", {"compat", "nodes", "simulation"}),
+        ("nodes/gateway/locks.py", {"compat", "nodes", "simulation"}),
+        ("clients/contrib/celery/beat.py", {"adapters", "celery", "compat"}),
+        ("clients/contrib/flask.py", {"adapters", "compat"}),
+        ("bench/verification/chaos/run.py", {"chaos"}),
+        ("docs/runbook.md", {"manual", "nodes"}),
+        ("tests/nodes/sockets/test_backup.py", {"nodes"}),
+        ("tests/contract/clients/sockets/test_process.py", {"clients"}),
         ("tests/nodes/sockets/test_deleted.py", set()),
-        ("tests/support/cache_search.py", {"cache"}),
-        ("tests/compat/programs/load.py", {"compat", "versions"}),
+        ("tests/support/cache_search.py", {"simulation"}),
+        ("tests/compat/programs/load.py", {"compat"}),
         ("tests/micro/test_log.py", set()),
         ("LICENSE", set()),
     ],
@@ -108,10 +125,32 @@ def test_the_change_tier_needs_one_commit(root, arguments):
 def test_ci_runs_the_readmes_command_and_the_gate(root):
     [command] = re.findall(r"^.*\.venv/bin/pytest$", (root / "README.md").read_text(), re.MULTILINE)
     script = (root / ".ci/run").read_text()
-    assert f"\n{command} || exit\n" in script
-    assert "\npytest --part gate" in script
+    assert f"\n    {command}\n}}\ncheck quick " in script
+    assert "\ncheck gate pytest --part gate" in script
 
 
-def test_contributing_names_what_runs_only_before_a_release(root):
+def test_contributing_names_each_part(root):
     page = (root / "CONTRIBUTING.md").read_text()
-    assert [part for part in tiers.BEFORE_A_RELEASE if f"`{part}`" not in page] == []
+    assert [part for part in tiers.PARTS if f"| `{part}` |" not in page] == []
+
+
+CHECKS = """
+set -eu
+. "$1/.ci/common"
+check first sh -c 'echo FAILED tests/test_a.py::test_a; exit $0' $2
+in_background check second sh -c 'echo the cause; exit $0' $3
+check third echo 3 passed
+summary
+"""
+
+
+@pytest.mark.parametrize("codes", [("0", "0"), ("1", "0"), ("0", "1"), ("1", "1")])
+def test_checks_go_on_after_a_failure_and_list_it_at_the_end(root, tmp_path, codes):
+    command = ["bash", "-c", CHECKS, "bash", root, *codes]
+    env = {**os.environ, "CHECK_RESULTS": ""}
+    run = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+    first_failed, second_failed = (code == "1" for code in codes)
+    assert run.returncode == (first_failed or second_failed), run.stderr
+    end = run.stdout.partition("== third")[2]
+    assert ("test_a.py::test_a" in end, "the cause" in end) == (first_failed, second_failed)
+    assert re.search(r"^third +ok +\d+ s +3 passed$", end, re.MULTILINE)

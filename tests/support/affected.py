@@ -44,14 +44,11 @@ def _users(path):
 
 def parts_for(changed):
     """The parts that cover a path of the repository, or that have the tests which use it."""
-    parts = {name for name, part in tiers.PARTS.items() if tiers.matches(part.covers, changed)}
+    parts = {part for part in tiers.PARTS if tiers.covers(part, changed)}
     if changed.startswith("tests/"):
         for path in filter(Path.exists, _users(TESTS.parent / changed)):
             parts |= tiers.parts_in(path.relative_to(TESTS).as_posix(), _text(path))
-    elif tiers.matches(tiers.SOURCE, changed):
-        fallbacks = (name for name, one in tiers.OTHERWISE.items() if tiers.matches(one, changed))
-        parts = {*(parts or [next(fallbacks)]), *tiers.ANY_CHANGE}
-    return parts - {"quick", "gate", *tiers.BEFORE_A_RELEASE}
+    return parts - {"quick", "gate", "release"}
 
 
 def changed_since(commit, root=TESTS.parent):

@@ -1,7 +1,7 @@
 """Assigns each test to one part of the suite, and says which source files each part covers.
 
 Plain `pytest` runs `quick`, and `.ci/run` adds `gate`. `.ci/change` adds each part that covers a
-changed file. `.ci/full` runs all parts, also those that run only before a release.
+changed file. `.ci/full` runs all parts, also `release`, which no change selects.
 
 A pattern matches the start of a path, or with `::` of a test's id. Only `*` is special.
 The paths of tests begin below `tests/`.
@@ -13,9 +13,12 @@ from typing import NamedTuple
 
 
 class Part(NamedTuple):
-    """Both fields are patterns, separated by spaces. A part without `tests` is a script."""
+    """Both fields are patterns, separated by spaces.
 
-    tests: str = ""
+    In `covers`, the last pattern that matches decides, and one that starts with `!` excludes.
+    """
+
+    tests: str
     covers: str = ""
 
 
@@ -58,153 +61,77 @@ COUNT_AS_SLOW = """
 """
 """Many short tests that add up. Those of `docker/` need more system packages than the gate."""
 
+RUN_APART = """
+    chaos/test_full_site.py chaos/test_strict.py docker/test_compose.py docker/test_systemd.py
+    clients/contrib/workers/*django
+"""
+"""Slow tests that need quiet cores or another environment. `--part` leaves them out, and their
+part runs them by name."""
+
 SOURCE = "__init__.py __main__.py bus/ clients/ nodes/ protocols/"
 
-BEFORE_A_RELEASE = ("aged", "lowest", "micro", "pythons", "site", "stores", "upgrades")
-"""No change selects these parts."""
-
-ANY_CHANGE = ("compat", "released", "seeds")
-"""These parts cover all of `SOURCE`."""
-
-OTHERWISE = {"clients": "clients/", "faults": SOURCE}
-"""A source file that no other part covers gets the first of these that matches it."""
-
-SIMULATOR = "bench/verification/simulation/"
-
 PARTS = {
-    # Only before a release.
-    "aged": Part("nodes/sockets/test_aged_cluster.py"),
-    "lowest": Part(),
-    "micro": Part("micro/"),
-    "pythons": Part(),
-    "site": Part("clients/contrib/celery/test_celery_site.py"),
-    "stores": Part(),
-    "upgrades": Part("nodes/sockets/test_runbook.py::test_upgrade_from"),
-    # Other ways between releases than the plain upgrade.
-    "versions": Part(
-        """compat/test_going_back.py compat/test_full_disks.py::test_rolling
-        compat/test_fixtures.py::*recover compat/test_upgrade.py::*migrates
-        compat/test_upgrade.py::*one_redis compat/test_upgrade.py::*refilled
-        simulation/test_upgrade.py""",
-        """*/migrations.py nodes/storage/ nodes/stores/ protocols/features.py
-        protocols/raft/joining/ protocols/raft/snapshotting/ protocols/records.py
-        protocols/versions.py""",
+    "release": Part(
+        """micro/ compat/test_rise.py clients/contrib/celery/test_celery_site.py
+        nodes/sockets/test_aged_cluster.py"""
     ),
-    # For any change.
-    "compat": Part("compat/"),
-    "released": Part(covers=".ci/released tests/compat/released_exceptions.toml"),
-    "seeds": Part(),
-    # Tools, deployment and the manual.
-    "bench": Part(
-        "bench/sockets/ bench/test_",
-        "bench/commands.py bench/compare/ bench/harness/ bench/workloads/",
-    ),
-    "full-site": Part(
-        "chaos/test_full_site.py",
-        """*memory *quotas.py bench/verification/chaos/full_site/ bus/limits/ bus/zeromq/options.py
-        nodes/gateway/idempotency.py nodes/gateway/uploads.py nodes/server/fair_queue.py
-        nodes/server/buffers.py clients/core/sending/reservations.py
-        protocols/limits/ protocols/raft/snapshotting/""",
-    ),
-    "chaos": Part("chaos/", "bench/verification/chaos/ bench/verification/histories/"),
-    "paths": Part(covers=SIMULATOR),
-    "simulator": Part(
-        "bench/ simulation/test_seeds.py simulation/test_checkers.py",
-        f"{SIMULATOR} bench/fuzz.py bench/verification/fuzz/ bench/verification/programs/",
-    ),
-    "compose": Part("docker/test_compose.py", "docker/ .ci/compose .ci/engine .dockerignore"),
-    "systemd": Part("docker/test_systemd.py", "docker/*.service .ci/systemd .ci/engine"),
-    "deployment": Part(
-        "docker/ nodes/sockets/test_autoscaling.py nodes/sockets/test_deployment.py",
-        "docker/ docs/deployment.md docs/monitoring.md *metrics.py */bootstrap_files.py",
-    ),
-    "runbook": Part("nodes/sockets/test_runbook.py", "docs/runbook.md docker/*.service"),
-    "manual": Part("project/", "README.md docs/*.md"),
-    # What is built on the client.
-    "celery": Part(covers="clients/contrib/celery/ .ci/celery"),
-    "kombu": Part(
-        "clients/contrib/celery/ contract/test_celery", "clients/contrib/celery/ */selecting/"
-    ),
-    "dramatiq": Part(covers="clients/contrib/dramatiq/ clients/contrib/workers/ .ci/dramatiq"),
-    "taskiq": Part(covers="clients/contrib/taskiq/ clients/contrib/workers/ .ci/taskiq"),
-    "django": Part(
-        "clients/contrib/workers/test_django clients/contrib/workers/*::*django",
-        "clients/contrib/django_tasks/ clients/contrib/workers/ docs/django-tasks.md .ci/django",
-    ),
-    "workers": Part(
-        "clients/contrib/workers/",
-        """clients/contrib/celery/ clients/contrib/dramatiq/ clients/contrib/taskiq/
-        clients/contrib/urls.py clients/contrib/workers/ docs/dramatiq.md docs/taskiq.md""",
+    "celery": Part(
+        "clients/contrib/celery/ contract/test_celery",
+        "clients/contrib/celery/ clients/contrib/workers/ */selecting/ .ci/celery",
     ),
     "adapters": Part(
-        "clients/contrib/", "bus/timers.py clients/cache/ clients/contrib/ clients/runtime/clock.py"
+        "clients/contrib/",
+        """clients/contrib/ clients/cache/ clients/runtime/clock.py bus/timers.py
+        docs/django-tasks.md docs/dramatiq.md docs/taskiq.md
+        .ci/django .ci/dramatiq .ci/framework_suite.py .ci/taskiq""",
     ),
-    "plugins": Part(
-        "*plugin examples/test_sortedset.py simulation/test_waiting_calls.py",
-        """*/plugin_hosting/ */waits.py protocols/hooks.py bench/verification/plugin clients/plugin
-        docs/plugins.md examples/*/coterie_ nodes/fingerprint.py nodes/*plugin
-        nodes/server/stall_alarm.py protocols/plugin.py protocols/waiting.py""",
+    "clients": Part(
+        "clients/ contract/test_dead_letters.py",
+        """__init__.py bus/ clients/ !clients/contrib/ nodes/*queue nodes/descriptors.py
+        nodes/server/ protocols/common/ protocols/coordination/ protocols/lock/ protocols/mesi/
+        protocols/queue/ protocols/session/ protocols/topic/ */express.py""",
     ),
-    "examples": Part("examples/", "examples/ docs/fastapi.md"),
-    # One protocol.
-    "redis": Part("*redis nodes/stores/", "nodes/stores/ protocols/mesi/*store */external.py"),
-    "cache": Part(
-        "*cache *memoize *litmus *dirty_lines *default_seeds *eviction", "*cache protocols/mesi/"
+    "nodes": Part(
+        "bus/ contract/ nodes/",
+        """__main__.py bus/ nodes/ protocols/ !protocols/coordination/ !protocols/lock/
+        !protocols/mesi/ !protocols/queue/ !protocols/topic/ protocols/*memory protocols/*quotas.py
+        protocols/mesi/*store protocols/queue/backlog/ */external.py
+        clients/cli/ clients/config/ clients/core/ clients/plugin examples/*/coterie_
+        docker/ docs/deployment.md docs/runbook.md""",
     ),
-    "queues": Part(
-        "*queue *acks *workers *selectors *direct_starts *dead_letters",
-        "clients/*queue nodes/*queue_ nodes/*queues protocols/queue/",
+    "simulation": Part(
+        "protocols/ simulation/ bench/verification/test_plugin_simulation.py",
+        f"""{SOURCE} !clients/contrib/ bench/verification/plugin bench/verification/simulation/
+        examples/*/coterie_""",
     ),
-    "locks": Part("*_lock *holders", "*/lock protocols/coordination/ protocols/session/"),
-    "topics": Part("*topic", "*topic"),
-    # One concern.
-    "openapi": Part("nodes/sockets/test_http_schema.py", "nodes/gateway/"),
-    "http": Part("*http *dashboard *event_source *overview", "nodes/gateway/"),
-    "security": Part(
-        "*users *secure *node_keys *curve",
-        "*users */member_keys.py */key_ bus/security/ nodes/access/ nodes/cli/keys.py",
+    "compat": Part("compat/", SOURCE),
+    "manual": Part(
+        "examples/ project/",
+        """README.md docs/*.md examples/ clients/plugin nodes/*plugin */plugin_hosting/ */waits.py
+        protocols/hooks.py protocols/plugin.py protocols/waiting.py""",
     ),
-    "limits": Part(
-        "*shared_limits *memory_caps", "*memory *quotas.py protocols/limits/ nodes/*limits.py"
+    "docker": Part(
+        "docker/",
+        """docker/ .dockerignore docs/deployment.md docs/monitoring.md *metrics.py
+        */bootstrap_files.py .ci/compose .ci/engine .ci/systemd""",
     ),
-    "storage": Part(
-        "*disk *backup *bodies *backlog *recover *snapshots *verify *platform",
-        """nodes/storage/ nodes/cli/recover.py nodes/cli/snapshot.py nodes/cli/verify.py
-        protocols/bodies/ protocols/queue/backlog/ protocols/raft/snapshotting/""",
+    "simulator": Part(
+        "bench/verification/",
+        "bench/fuzz.py bench/verification/ !bench/verification/chaos/",
     ),
-    "membership": Part(
-        "*member *moves *zones *second_cluster *scale *test_repair",
-        "*member *zones */join nodes/admin/probe.py protocols/placement/",
-    ),
-    "links": Part(
-        "bus/ *link *relay *proxy *overload *stray *descriptors *two_clusters",
-        """bus/ clients/core/locating/ clients/core/sending/ */express.py */resends.py
-        nodes/descriptors.py nodes/server/bulk_output.py nodes/server/fair_queue.py""",
-    ),
-    "commands": Part(
-        """*commands *views *local_cluster *slow_start *typed_input *macos *surroundings
-        nodes/monitoring/""",
-        """__main__.py */cli/ */config/ nodes/admin/ nodes/demo/ nodes/hangups.py nodes/local/
-        nodes/monitoring/""",
-    ),
-    "runtime": Part(
-        "*switches *signal_errors *process *child_exit *forks *servers *direct",
-        "clients/runtime/ clients/sync.py",
-    ),
-    "raft": Part(
-        """simulation/test_one_fault.py::test_calls_succeed_during_the_fault
-        simulation/test_strict.py""",
-        f"protocols/raft/ {SIMULATOR}faults/",
-    ),
-    "clients": Part("clients/ simulation/test_programs.py", "clients/runtime/"),
-    "faults": Part(
-        "nodes/ protocols/ simulation/",
-        "nodes/admin/diagnosis/ nodes/monitoring/health.py protocols/raft/",
+    "bench": Part("bench/", "bench/ !bench/fuzz.py !bench/verification/"),
+    "chaos": Part(
+        "chaos/",
+        """bench/verification/chaos/ bench/verification/histories/
+        bus/limits/ bus/zeromq/options.py clients/core/sending/reservations.py nodes/*memory
+        nodes/gateway/idempotency.py nodes/gateway/uploads.py nodes/server/buffers.py
+        nodes/server/fair_queue.py protocols/*memory protocols/*quotas.py protocols/limits/
+        protocols/raft/snapshotting/""",
     ),
 }
-"""A slow test belongs to the first part that matches it, or else to the gate."""
+"""A slow test belongs to the first part that matches it. `.ci/full` adds each part's scripts."""
 
-OF_TESTS = ("quick", "gate", *(name for name, part in PARTS.items() if part.tests))
+OF_TESTS = ("quick", "gate", *PARTS)
 
 
 @cache
@@ -215,6 +142,13 @@ def _compiled(patterns: str) -> re.Pattern[str]:
 
 def matches(patterns: str, text: str) -> bool:
     return _compiled(patterns).match(text) is not None
+
+
+def covers(part: str, path: str) -> bool:
+    for pattern in reversed(PARTS[part].covers.split()):
+        if matches(pattern.removeprefix("!"), path):
+            return not pattern.startswith("!")
+    return False
 
 
 def mirrored(test: str) -> str:
@@ -231,30 +165,21 @@ def is_quick(file: str) -> bool:
     return is_short or matches(QUICK_ON_SOCKETS, file)
 
 
-def part_of(test: str, *, slow: bool, old_release: bool = False) -> str:
-    """`old_release`: the test runs the code of a release before the previous one."""
+def part_of(test: str, *, slow: bool) -> str:
     test = mirrored(test)
     file = test.partition("::")[0]
-    if old_release:
-        return "upgrades"
     if not slow and not matches(COUNT_AS_SLOW, file):
         return "quick" if is_quick(file) else "gate"
     if matches(SLOW_IN_THE_GATE, test):
         return "gate"
-    for name, part in PARTS.items():
-        if any(matches(one, test if "::" in one else file) for one in part.tests.split()):
-            return name
-    return "gate"
+    return next((name for name, part in PARTS.items() if matches(part.tests, file)), "gate")
 
 
 def parts_in(file: str, text: str) -> set[str]:
     """The parts that the tests of a file can belong to, without an import of that file."""
-    tests = [f"{file}::{name}" for name in re.findall(r"def (test\w*)", text)]
     parts = {part_of(file, slow=False)}
     if "mark.slow" in text:
-        parts |= {part_of(test, slow=True) for test in (file, *tests)}
+        parts.add(part_of(file, slow=True))
     if mirrored(file) in SLOW_IN_THE_GATE:
         parts.add("gate")
-    if "old_source" in text:
-        parts.add("upgrades")
     return parts

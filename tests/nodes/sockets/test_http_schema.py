@@ -1,6 +1,6 @@
 """Third-party tools work with the OpenAPI document of real nodes.
 
-OPENAPI_TOOLS is the bin folder of an environment that has them. `.ci/full openapi` creates one.
+OPENAPI_TOOLS is the bin folder of an environment that has them. `.ci/full nodes` creates one.
 """
 
 import os
@@ -45,7 +45,7 @@ def before_call(context, case, kwargs):
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not TOOLS, reason="run '.ci/full openapi'"),
+    pytest.mark.skipif(not TOOLS, reason="run '.ci/full nodes'"),
 ]
 
 
