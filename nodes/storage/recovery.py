@@ -13,14 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ...protocols.migration import rules
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
 from ...protocols.replica.replica import Replica, Replicas, leader_command
 from ...protocols.replica.restoring import restore
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
-from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
 from .jump import PARTITION_NUMBER_MAX
 from .progress import Progress, silent
@@ -134,8 +132,7 @@ def _choose_sources(survivors: Sequence[Survivor]) -> dict[GroupId, Source]:
 def _unrecorded_count(sources: Mapping[GroupId, Source], given: int | None) -> int:
     """With a wrong count, clients would look for queues and keys in the wrong partitions."""
     highest = max(sources)
-    any_count = cluster_version(sources[CONTROL].configuration.plugins) >= rules.ANY_PARTITION_COUNT
-    if given is None and any_count and highest != CONTROL:
+    if given is None and highest != CONTROL:
         raise CannotRecover(
             "no usable copy of group 0 records the number of partitions; give it as --partitions"
             f" ({PARTITIONS} unless the cluster was created with another)"

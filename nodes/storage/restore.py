@@ -18,6 +18,7 @@ from typing import TypeAlias
 import msgspec
 
 from ...protocols.hooks import MachineHooks, hook
+from ...protocols.placement.balance import place_evenly
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
@@ -227,7 +228,7 @@ def place_partitions(
     """Place the partitions on the new nodes, as at bootstrap."""
     names = tuple(member.node for member in members)
     table = replica.machines["placement"] = PlacementTable()
-    placement = table.place(names, partitions, REPLICATION)
+    placement = place_evenly(names, partitions, REPLICATION)
     table.apply(Moment(), CreatePartitions(REPLICATION, members, placement))
     return table
 

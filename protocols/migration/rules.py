@@ -11,10 +11,6 @@ REAL_TIME = 2
 
 # Cluster version 3
 
-EVEN_PLACEMENT = 3
-"""The ring's placement is evened out."""
-ANY_PARTITION_COUNT = 3
-"""A cluster that was created earlier has the default number of partitions."""
 POISON_ISOLATION = 3
 """A message that is suspected of killing workers is delivered apart from others."""
 CHECKED_DROP_OLDEST = 3

@@ -646,7 +646,7 @@ def _next(queue: Queue, moment: Moment) -> Iterator[Record]:
     store = queue.store
     fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
     suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
-    order = store.order.live_at(moment.real_time_us if moment.supports(rules.REAL_TIME) else 0)
+    order = store.order.live_at(moment.real_time_us)
     ranked = heapq.merge(
         ((record.rank, record) for record in fresh),
         ((level << 64 | message, store.waiting[message]) for level, message in order),
