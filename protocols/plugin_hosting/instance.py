@@ -182,8 +182,8 @@ class Instance:
         return checked if isinstance(checked, Failure) else None
 
     def _end_session(self, one: EndSession) -> int:
-        """From cluster version 6, a plugin releases everything and uses none of the limit.
-        Otherwise its state would decide at which entry the session's locks pass on."""
+        """A plugin releases everything and uses none of the limit. Otherwise its state would decide
+        at which entry the session's locks pass on."""
         moment = self.moment = one.moment()
         self.where = "end_session"
         if self.machine is None:

@@ -201,10 +201,8 @@ class Journal:
         return self._bytes + self._open_bytes
 
     def is_full(self, excused_bytes: int = 0) -> bool:
-        return self.is_too_long(excused_bytes) or self.has_gap()
-
-    def is_too_long(self, excused_bytes: int = 0) -> bool:
-        return self.input_bytes() - excused_bytes > max(self.bytes_max, self.base.size)
+        is_too_long = self.input_bytes() - excused_bytes > max(self.bytes_max, self.base.size)
+        return is_too_long or self.has_gap()
 
     def has_gap(self) -> bool:
         """Such a journal must be neither replayed nor stored."""

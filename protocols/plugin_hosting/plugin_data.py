@@ -97,13 +97,8 @@ class PluginData:
         self._outdate_disk(index)
         return True
 
-    def drop_excess(self, index: int) -> None:
-        """Drop all data up to the entry `index` if the inputs are too many. That leaves a gap."""
-        is_too_long = self.journal is not None and self.journal.is_too_long()
-        if is_too_long or self.outline_bytes() > self.bytes_max:
-            self._drop_until(index)
-
     def _drop_until(self, index: int) -> None:
+        """Drop all data up to the entry `index`. That leaves a gap."""
         self._keep(Journal(Base(BaseInfo()), self.bytes_max, dropped_until=index))
         self._outdate_disk(index)
 

@@ -105,7 +105,7 @@ class ReplicaPlugins(Hosting):
                 guest = None
             if name in new:
                 guests[name] = self._at_version(name, guest, versions)
-            # Before version 8, a command in a group without the plugin's state took no number.
+            # Without this rule, a command in a group without the plugin's state takes no number.
             is_counted = replica.moment.supports(rules.PLUGIN_JOURNALS)
             if name in guests and (is_counted or not guests[name].is_stateless()):
                 replica.machines[name] = guests[name]
@@ -180,12 +180,13 @@ class ReplicaPlugins(Hosting):
         needed = [name for name, one in self.guests.items() if not one.code and one.has_skipped]
         if needed and not replica.moment.supports(rules.REMOVABLE_PLUGINS):
             raise UnsupportedVersion(
-                f"entry {replica.applied} of group {replica.group} was written before cluster"
-                f" version 6, and needs {', '.join(needed)}: install that plugin for now"
+                f"entry {replica.applied} of group {replica.group} was written at cluster"
+                f" version {replica.moment.cluster_version}, and needs {', '.join(needed)}:"
+                " install that plugin for now"
             )
 
     def has_unskippable_past(self) -> bool:
-        """Before cluster version 6, sessions depended on plugins, which nodes may lack by now."""
+        """Whether the log begins with sessions that depend on plugins, which a node may lack."""
         initial = self._migrations.initial
         now = self._replica.moment.cluster_version
         had_plugins = any(is_removable(name) for name, _ in initial)

@@ -1,4 +1,4 @@
-"""A replica on which a plugin does not work asks its peers how theirs are (cluster version 8).
+"""A replica on which a plugin does not work asks its peers how theirs are.
 
 The responses tell whether this node is healthy. The question may also ask for a *resync*: the
 leader appends its state of that plugin to the log, and each replica without an instance takes it as

@@ -34,7 +34,7 @@ encode = Encoder(enc_hook=_plain).encode
 
 
 def encode_trimmed(message: Any) -> bytes:
-    """Without the unset fields that older nodes do not know (`versions.since`)."""
+    """Without the trailing fields of `versions.since` that have their defaults."""
     return encode(message.__trimmed__() if hasattr(message, "__trimmed__") else message)
 
 
@@ -68,7 +68,7 @@ class RoundTrip:
             raise TypeError(f"{kind.__name__} has a field of the wrong type: {error}") from None
 
     def storable(self, result: Any, is_checked: bool = True) -> Any:
-        """What a window keeps of a result. Before cluster version 6, it was not checked."""
+        """What a window keeps of a result. `is_checked` is `rules.CHECKED_RESULTS`."""
         try:
             result = self.copy(result, Result) if is_checked else result
             if result is None or type(result) in (Failure, Cancelled):
@@ -96,8 +96,8 @@ class RoundTrip:
             return self._invalid
 
     def decode(self, data: Any) -> Any:
-        """Older releases stored messages unchecked. A mistyped field keeps its value, as it did in
-        the writer's memory, so that both replicas stay equal."""
+        """Old entries hold unchecked messages. A mistyped field keeps its value, as it did in the
+        writer's memory, so that the entry keeps its effect."""
         with suppress(Exception):
             return self._decode(data)
         items = decode(data, type=list[msgspec.Raw] | None)

@@ -62,10 +62,10 @@ class Hosting:
         """Called after each entry while there are guests."""
 
     def require_guests(self) -> None:
-        """Refuse an entry whose effect depended on a missing plugin, before cluster version 6."""
+        """Refuse an entry whose effect depends on a missing plugin (`rules.REMOVABLE_PLUGINS`)."""
 
     def can_snapshot(self) -> bool:
-        """Always true from cluster version 8."""
+        """False while a plugin can be neither saved nor stored as a journal."""
         return True
 
     def prepare_snapshot(self) -> bool:

@@ -17,8 +17,11 @@ from coterie.protocols.plugin import Request
 
 from support.cache_harness import Log
 from support.fake_port import FakePort
+from support.recorded_logs.recordings import logs_of, replayed
 
 GROUPS = (1, 2, 3)
+FIRST_WITH_SETTINGS = "95bde2d"
+"""Its clients stored settings in one partition after another, so they could split a cache."""
 
 
 class Port(FakePort):
@@ -57,7 +60,8 @@ class Port(FakePort):
 
     def send(self, to, message):
         deliver = partial(self.cluster.plugins[to].on_message, self.node, message)
-        self.cluster.pending.append((None, deliver))
+        if not self.cluster.is_cut:
+            self.cluster.pending.append((None, deliver))
 
     def propose(self, group, command, token):
         def commit():
@@ -79,7 +83,13 @@ class Port(FakePort):
 
 
 class SettingsCluster:
-    def __init__(self, external=False, version=3):
+    """`recorded` gives partitions the state of a recorded scenario, by group.
+
+    While `is_cut`, messages between the nodes are lost.
+    """
+
+    def __init__(self, external=False, recorded=None, is_cut=False):
+        self.is_cut = is_cut
         self.now = 0.0
         self.store = MemoryStore(lambda: self.now, lambda: "word")
         self.logs = {group: Log() for group in GROUPS}
@@ -88,16 +98,15 @@ class SettingsCluster:
         self.results, self.notes, self.leaders = {}, [], {}
         self.plugins = {f"n{group}": MesiPlugin(external=external) for group in GROUPS}
         self._sequence = 0
-        self.set_version(version)
+        for group, scenario in (recorded or {}).items():
+            replica = replayed(logs_of(FIRST_WITH_SETTINGS)[f"{scenario} 2-2 #0"])
+            self.logs[group].machine = replica.machines["mesi"]
+            self.logs[group].moment.number = replica.number
         for node, plugin in self.plugins.items():
             plugin.start(Port(self, node))
         for group in GROUPS:
             self.elect(group, f"n{group}")
         self.run(2)
-
-    def set_version(self, version):
-        for log in self.logs.values():
-            log.moment.cluster_version = version
 
     def elect(self, group, node, keep=False):
         """The old leader's proposals are committed if `keep`. The new one restores a snapshot."""

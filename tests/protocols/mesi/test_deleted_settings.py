@@ -28,7 +28,7 @@ MAKE_VOLATILE, DELETE = Configure("c", False, 0, 3), DeleteSettings("c")
 
 @pytest.fixture(params=[False, True], ids=["embedded", "external"])
 def cluster(request):
-    cluster = SettingsCluster(request.param, version=7)
+    cluster = SettingsCluster(request.param)
     assert cluster.call(1, MAKE_VOLATILE) == VOLATILE
     return cluster
 
@@ -55,7 +55,7 @@ def test_a_deletion_frees_the_place_and_the_volatile_values(cluster, monkeypatch
 
 
 def test_durable_keys_stay_and_are_no_longer_evicted():
-    cluster = SettingsCluster(version=7)
+    cluster = SettingsCluster()
     cluster.call(1, Configure("c", True, 6_000, 3))
     cluster.call(2, Set("c", "first", b"v"))
     cluster.call(1, DELETE)
@@ -131,7 +131,7 @@ def test_a_new_home_does_not_vote_with_settings_whose_deletion_it_has_yet_to_app
 
 
 def test_a_partition_that_missed_the_decision_releases_its_writes(monkeypatch):
-    cluster = SettingsCluster(version=7)
+    cluster = SettingsCluster()
     lose(monkeypatch, DecideSettings, 3)
     cluster.call(1, MAKE_VOLATILE)
     write = cluster.send(3, Set("c", "k", b"v"))
@@ -150,7 +150,7 @@ def test_a_restored_cluster_takes_settings_in_its_first_terms(cluster):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_partitions_agree_despite_races_late_messages_and_failovers(seed):
-    source, cluster, seen = random.Random(seed), SettingsCluster(version=7), []
+    source, cluster, seen = random.Random(seed), SettingsCluster(), []
     for _ in range(2_000):
         draw, place = source.random(), source.randrange(len(cluster.pending) or 1)
         is_message = cluster.pending and cluster.pending[place][0] is None

@@ -12,8 +12,8 @@ from support.settings_cluster import SettingsCluster
 LIMIT = 256 << 10
 
 
-def limited(node="n1", kind="limit", version=7):
-    cluster = SettingsCluster(version=version)
+def limited(node="n1", kind="limit"):
+    cluster = SettingsCluster()
     memory = cluster.plugins[node].memory
     setattr(memory, kind, LIMIT)
     return cluster, memory
@@ -43,10 +43,6 @@ def test_whoever_fills_the_memory_is_refused_first(node, kind):
     assert not memory.proposed
 
 
-def test_an_older_cluster_version_has_no_reports():
-    assert fill(limited("n2", version=6)[0]) is None
-
-
 def test_writes_in_flight_count_towards_an_allowance():
     cluster, _ = limited()
     fill(cluster)
@@ -74,13 +70,12 @@ def test_small_caches_work_beside_stored_data_above_the_limit():
         assert cluster.call(1, Size(cache)).count == 1
 
 
-@pytest.mark.parametrize("version", [6, 7])
-def test_a_full_partition_has_a_reserve_from_version_7(monkeypatch, version):
+def test_a_full_partition_has_a_reserve(monkeypatch):
     monkeypatch.setattr(machine, "BYTES_MAX", LIMIT)
-    cluster = SettingsCluster(version=version)
+    cluster = SettingsCluster()
     cluster.logs[1].machine._moment = cluster.logs[1].moment
     assert fill(cluster) == machine.FULL
-    assert (cluster.call(1, Set("logins", "k", bytes(5_000))) == machine.FULL) == (version == 6)
+    assert cluster.call(1, Set("logins", "k", bytes(5_000))).done
 
 
 def test_older_volatile_values_never_exceed_a_given_limit():

@@ -17,7 +17,6 @@ from coterie.protocols.mesi.messages import (
     Size,
     Written,
 )
-from coterie.protocols.mesi.settings_coordinator import REPAIR_DELAY_S
 from coterie.protocols.mesi.state import settings
 from coterie.protocols.mesi.state.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.plugin import Failure
@@ -27,6 +26,18 @@ from support.settings_cluster import GROUPS, Port, SettingsCluster
 
 VOLATILE = Settings(True, False)
 MAKE_VOLATILE = Configure("c", False, 0, 3)
+STORED_VOLATILE = "volatile_without_a_decision"
+REPAIR_S = 4
+
+
+def split_cluster(external=False, groups=(2,)):
+    """Only `groups` have stored that the cache is volatile. They cannot tell the others yet."""
+    return SettingsCluster(external, dict.fromkeys(groups, STORED_VOLATILE), is_cut=True)
+
+
+def repair(cluster):
+    cluster.is_cut = False
+    cluster.run(REPAIR_S)
 
 
 @pytest.fixture(params=[False, True], ids=["embedded", "external"])
@@ -82,7 +93,7 @@ def test_a_late_copy_of_a_refused_request_changes_nothing():
 def test_a_write_waits_for_the_decision():
     cluster = SettingsCluster()
     cluster.send(1, MAKE_VOLATILE)
-    while not cluster.logs[2].moment.number:
+    while not cluster.logs[2].machine.declarations.prepared:
         cluster.step()
     assert cluster.call(2, Set("c", "k", b"v")).done
     assert cluster.settings("c") == [VOLATILE] * 3
@@ -100,16 +111,13 @@ def test_a_write_waits_for_the_abort_after_the_coordinator_is_lost():
 
 
 def test_a_split_cache_becomes_durable_with_its_values_and_rising_versions(external):
-    cluster = SettingsCluster(external, version=2)
+    cluster = split_cluster(external, groups=(1, 2))
     cluster.call(3, Set("c", "k", b"v"))
-    for group in 1, 2:
-        cluster.call(group, MAKE_VOLATILE)
     writes = [cluster.send(2, Set("c", f"k{n}", b"v", n % 2 * 10**9)) for n in range(600)]
     cluster.run(2)
     assert cluster.settings("c") == [VOLATILE, VOLATILE, NO_SETTINGS]
 
-    cluster.set_version(3)
-    cluster.run(REPAIR_DELAY_S + 4)
+    repair(cluster)
     assert cluster.settings("c") == [DURABLE] * 3
     assert len(cluster.notes) == 2
     cluster.elect(2, "n1")
@@ -118,22 +126,18 @@ def test_a_split_cache_becomes_durable_with_its_values_and_rising_versions(exter
 
 
 def test_versions_rise_over_a_repair_that_has_no_values_to_copy():
-    cluster = SettingsCluster(version=2)
-    cluster.call(2, MAKE_VOLATILE)
+    cluster = split_cluster()
     versions = [cluster.call(2, Set("c", "k", b"v")).version for _ in range(30)]
     cluster.elect(2, "n1")
-    cluster.set_version(3)
-    cluster.run(REPAIR_DELAY_S + 3)
+    repair(cluster)
     assert cluster.call(2, Set("c", "k", b"w")).version > max(versions)
 
 
 def test_a_retry_over_a_repair_is_not_applied_again():
-    cluster = SettingsCluster(version=2)
-    cluster.call(2, MAKE_VOLATILE)
+    cluster = split_cluster()
     sequence = cluster.send(2, Increment("c", "n"))
     cluster.run(1)
-    cluster.set_version(3)
-    cluster.run(REPAIR_DELAY_S + 2)
+    repair(cluster)
     cluster.send(2, Increment("c", "n"), sequence)
     assert cluster.call(2, Increment("c", "n")).value == 2
 
@@ -153,11 +157,8 @@ def test_a_restore_reconciles_a_partition_from_before_the_decision(had_key, expe
 
 
 def test_a_limit_in_some_partitions_is_lifted():
-    cluster = SettingsCluster(version=2)
-    cluster.call(2, Configure("c", True, 6_000, 3))
-    cluster.call(2, Set("c", "first", b"v"))
-    cluster.set_version(3)
-    cluster.run(REPAIR_DELAY_S + 2)
+    cluster = SettingsCluster(recorded={2: "limit_without_a_decision"})
+    cluster.run(REPAIR_S)
     for key in ("first", *"abcdefghij", "first"):
         cluster.call(2, Set("c", key, bytes(500)))
     cluster.elect(2, "n1")
@@ -165,50 +166,23 @@ def test_a_limit_in_some_partitions_is_lifted():
 
 
 def test_settings_that_agree_survive_the_upgrade(external):
-    cluster = SettingsCluster(external, version=2)
-    for group in GROUPS:
-        cluster.call(group, MAKE_VOLATILE)
-    cluster.set_version(3)
-    cluster.run(2)
+    cluster = SettingsCluster(external, dict.fromkeys(GROUPS, STORED_VOLATILE))
+    cluster.run(REPAIR_S)
     assert [log.machine.declarations.final_of("c") for log in cluster.logs.values()] == [
         VOLATILE
     ] * 3
 
 
-def test_a_declaration_that_is_in_progress_at_the_upgrade_can_finish():
-    cluster = SettingsCluster(version=2)
-    cluster.call(1, MAKE_VOLATILE)
-    cluster.set_version(3)
-    cluster.run(1.5)
-    assert [cluster.call(group, MAKE_VOLATILE) for group in (2, 3)] == [VOLATILE] * 2
-    cluster.run(REPAIR_DELAY_S + 1)
-    assert cluster.settings("c") == [VOLATILE] * 3
-
-
-@pytest.mark.parametrize("durable", [False, True])
-def test_a_retry_over_the_upgrade_gets_the_first_result(durable):
-    cluster, operation = SettingsCluster(version=2), Configure("c", durable, 0, 3)
-    sequence = cluster.send(1, operation)
-    cluster.run(0.1)
-    first = cluster.results.pop(sequence)
-    cluster.set_version(3)
-    cluster.send(1, operation, sequence)
-    cluster.run(0.3)
-    assert cluster.results[sequence] == first
-
-
 def test_settings_that_cannot_be_compared_do_not_hold_up_a_prepared_cache(monkeypatch):
     monkeypatch.setattr(settings_coordinator, "REQUESTS_MAX", 1)
-    cluster = SettingsCluster(version=2)
-    for group in 1, 2:
-        cluster.call(group, Configure("older", False, 0, 3))
+    cluster = split_cluster(groups=(1, 2))
     cluster.plugins["n3"].on_leader(3, None, 2)
-    cluster.set_version(3)
-    cluster.send(1, MAKE_VOLATILE)
-    while not cluster.logs[2].machine.declarations.prepared:
+    cluster.is_cut = False
+    cluster.send(1, Configure("newer", False, 0, 3))
+    while "newer" not in cluster.logs[2].machine.declarations.prepared:
         cluster.step()
     cluster.elect(1, "n2")
-    assert cluster.call(2, Set("c", "k", b"v")).done
+    assert cluster.call(2, Set("newer", "k", b"v")).done
 
 
 def test_a_prepared_partition_repeats_its_vote_at_the_limit(monkeypatch):
@@ -218,13 +192,11 @@ def test_a_prepared_partition_repeats_its_vote_at_the_limit(monkeypatch):
 
 
 def test_a_late_copy_of_a_volatile_write_is_not_applied_after_a_repair():
-    cluster = SettingsCluster(version=2)
-    cluster.call(2, MAKE_VOLATILE)
+    cluster = split_cluster()
     old = cluster.send(2, Set("c", "k", b"old"))
     cluster.run(0.1)
     cluster.send(2, Set("c", "k", b"new"), done_below=old + 1)
-    cluster.set_version(3)
-    cluster.run(REPAIR_DELAY_S + 2)
+    repair(cluster)
     cluster.send(2, Set("c", "k", b"old"), old)
     cluster.run(0.1)
     assert cluster.logs[2].machine.lookup(("c", "k")).value == b"new"
