@@ -1,7 +1,10 @@
 """Real engines on a perfect network and disk, each with its own third-party plugins."""
 
+import lzma
 from collections import deque
 from hashlib import blake2b
+
+import msgspec
 
 from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
@@ -18,13 +21,35 @@ from coterie.protocols.records import (
     EntryRecord,
     Identity,
     Member,
+    Record,
     Snapshot,
 )
 from coterie.protocols.registry import builtin
 from coterie.protocols.replica.restoring import restore
 from coterie.protocols.versions import CLUSTER, common_versions
 
+from support.releases import FIXTURES
+
 NODES = ("n0", "n1", "n2")
+
+DISKS = dict[str, tuple[dict[str, list[Record]], list[tuple[Snapshot, bytes]], int]]
+
+
+def recorded_disks(name):
+    """Each node's records, the snapshots and the last sequence number of an old cluster.
+
+    `compat/write_plugin_clusters.py` says what happened in it.
+    """
+    packed = (FIXTURES / "7f05062f" / "plugin_clusters.msgpack.xz").read_bytes()
+    records, files, sequence = msgspec.msgpack.decode(lzma.decompress(packed), type=DISKS)[name]
+    return records, dict(files), sequence
+
+
+def recorded_entries(name, group):
+    """The log of one group in `recorded_disks`."""
+    replay = Replay()
+    replay.take(Batch(1, 0, 0, recorded_disks(name)[0]["n0"]))
+    return replay.groups()[group].entries
 
 
 def _read(stream):
@@ -35,7 +60,10 @@ def _read(stream):
 
 
 class Engines:
-    """Raft's messages of the groups in `cut` are lost. `stops` says why nodes stopped."""
+    """Raft's messages of the groups in `cut` are lost. `stops` says why nodes stopped.
+
+    The nodes in `down` do not start. With `recording`, they have the `recorded_disks` of that name.
+    """
 
     keeps_entries = False
     """Whether the disk still has the entries that a snapshot covers."""
@@ -44,7 +72,9 @@ class Engines:
         self,
         *plugins,
         version=CLUSTER_VERSION,
+        recording=None,
         nodes=NODES,
+        down=(),
         partitions=1,
         journal_bytes=JOURNAL_BYTES,
         **settings,
@@ -58,7 +88,9 @@ class Engines:
         self.engines, self.inboxes, self.results, self.stops, self.files = {}, {}, {}, {}, {}
         self.now, self.sequence, self.cut = 0.0, 0, ()
         self.warnings = []
-        self.restart(*plugins)
+        if recording:
+            self.records, self.files, self.sequence = recorded_disks(recording)
+        self.restart(*plugins, nodes=[node for node in nodes if node not in down])
 
     def restart(self, *plugins, nodes=None, turns=300):
         for node in self.nodes if nodes is None else nodes:

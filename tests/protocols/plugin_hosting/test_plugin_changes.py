@@ -8,7 +8,7 @@ from coterie.clients.core.policy import RETRYABLE
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
 from coterie.nodes.server.unknown_plugins import refuse_unknown
 from coterie.protocols.errors import Code, definite
-from coterie.protocols.placement.messages import Changed, FinishUpgrade, ReadState, SetPlugin
+from coterie.protocols.placement.messages import Changed, ReadState, SetPlugin
 from coterie.protocols.plugin import (
     Cancel,
     Failure,
@@ -20,10 +20,10 @@ from coterie.protocols.plugin import (
 )
 from coterie.protocols.plugin_hosting.faults import UnsupportedVersion
 from coterie.protocols.registry import builtin
-from coterie.protocols.session.messages import CleanUpSession, EndSession, OpenSession, SessionEnded
+from coterie.protocols.session.messages import EndSession, OpenSession, SessionEnded
 from coterie.protocols.versions import Stage, is_upgrade, with_stage
 
-from support.plugin_engines import NODES, Engines
+from support.plugin_engines import NODES, Engines, recorded_entries
 
 
 class Add(Operation, frozen=True, tag=0):
@@ -167,11 +167,9 @@ def test_a_resynced_node_skips_the_entries_of_a_removed_plugin(plugins):
 
 @pytest.mark.parametrize("version", [5, 6])
 def test_a_node_that_was_down_for_the_removal_needs_no_package(version):
-    cluster = Engines(Demo, version=version, digest_operations=2)
-    add(cluster, 50), add(cluster, 0)
-    cluster.version = 6
-    cluster.restart(Demo)
-    cluster.call("placement", 0, FinishUpgrade(6), turns=60)
+    recording = f"demo in a partition at version {version}"
+    cluster = Engines(Demo, recording=recording, digest_operations=2)
+    assert cluster.machine("n2", "demo").total == 50
     del cluster.engines["n2"]
     cluster.run(200)
     assert change(cluster, False) == Changed()
@@ -193,20 +191,13 @@ def test_sessions_and_numbers_do_not_depend_on_a_plugin():
     cluster.assert_equal()
 
 
-@pytest.mark.parametrize("cancels", [False, True])
-def test_an_old_entry_that_depends_on_the_plugin_is_never_guessed(cancels):
-    cluster = Engines(ControlDemo, version=5)
-    session = open_session(cluster)
-    cluster.call("demo", 0, Add(2_500), session=session)
-    if cancels:
-        cluster.call("demo", 0, Cancel(cluster.sequence), session=session)
-    else:
-        cluster.call("session", 0, EndSession(session), turns=50)
+@pytest.mark.parametrize("step", ["a cancel", "an ended session"])
+def test_an_old_entry_that_depends_on_the_plugin_is_never_guessed(monkeypatch, step):
+    recording = f"demo with {step} at version 5"
     with pytest.raises(UnsupportedVersion, match="needs demo: install that plugin"):
-        replay_without_plugins(cluster)
-    cluster.version, cluster.keeps_entries = 6, True
-    cluster.restart(ControlDemo)
-    cluster.call("placement", 0, FinishUpgrade(6), turns=60)
+        replay_without_plugins(recording)
+    monkeypatch.setattr(Engines, "keeps_entries", True)
+    cluster = Engines(ControlDemo, recording=recording)
     follower = next(node for node in NODES if node != cluster.leader(0))
     cluster.restart(nodes=[follower])
     assert not cluster.stops
@@ -216,19 +207,20 @@ def test_an_old_entry_that_depends_on_the_plugin_is_never_guessed(cancels):
     cluster.assert_equal()
 
 
-def replay_without_plugins(cluster):
+def replay_without_plugins(recording):
     """As `coterie recover --without-plugin` does."""
     replica = replicas_of(builtin()).make(0)
-    for entry in cluster.engines["n0"].log.groups[0].log.entries:
+    for entry in recorded_entries(recording, group=0):
         replica.apply(entry)
     return replica
 
 
 def test_old_sessions_do_not_need_a_partitioned_plugin():
-    cluster = Engines(Demo, version=5)
-    add(cluster)
-    assert cluster.call("session", 0, CleanUpSession(1)) == SessionEnded()
-    assert replay_without_plugins(cluster).number == cluster.engines["n0"].replicas[0].number
+    recording = "demo in a partition at version 5"
+    complete = replicas_of([*builtin(), Demo()]).make(0)
+    results = [complete.apply(entry) for entry in recorded_entries(recording, group=0)]
+    assert [[SessionEnded()]] in results
+    assert replay_without_plugins(recording).number == complete.number
 
 
 def test_digests_agree_after_a_node_has_skipped_a_failed_operation():
@@ -280,12 +272,11 @@ def test_retries_in_a_session_do_not_wait_for_a_node_that_is_down():
     assert cluster.call("demo", 0, Add()).code not in RETRYABLE
 
 
-@pytest.mark.parametrize("version", [7, 8])
-def test_leaders_without_the_plugin_give_way_and_make_backups_from_version_8(version):
-    cluster = Engines(Demo, version=version)
+def test_leaders_without_the_plugin_give_way_and_make_backups():
+    cluster = Engines(Demo)
     cluster.restart()
     piece = cluster.call("placement", 1, ReadState(1, 0))
-    assert piece.last if version == 8 else "coterie upgrade finish" in piece.text
+    assert piece.last
     other = next(node for node in NODES if node not in map(cluster.leader, (0, 1)))
     cluster.restart(Demo, nodes=[other])
     cluster.run(300)
@@ -326,12 +317,8 @@ def test_a_crash_names_its_cause_and_has_two_ways_back(step, fixes):
     cluster.assert_equal()
 
 
-def test_an_older_cluster_keeps_its_plugins():
-    cluster = Engines(Demo, version=5)
-    cluster.version = 6
-    cluster.restart(Demo)
-    assert "coterie upgrade finish" in change(cluster, False).text
-    cluster.restart(nodes=["n2"])
+def test_a_node_needs_the_plugins_of_a_cluster_that_could_not_remove_them():
+    cluster = Engines(recording="demo in a partition at version 5")
     assert "lacks demo 1: install that plugin" in cluster.stops["n2"]
 
 

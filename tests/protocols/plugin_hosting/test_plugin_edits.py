@@ -10,16 +10,15 @@ from coterie.nodes.engine.assembly import replicas_of
 from coterie.nodes.fingerprint import fingerprint
 from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.protocols.errors import Code
-from coterie.protocols.placement.messages import FinishUpgrade, RemoveMember
+from coterie.protocols.placement.messages import RemoveMember
 from coterie.protocols.plugin import Failure, Migration, Operation, StateMachine
 from coterie.protocols.plugin_hosting.checksums import Checksums, History
 from coterie.protocols.plugin_hosting.faults import HistoryChanged
 from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
-from coterie.protocols.records import COMMANDS
 from coterie.protocols.registry import builtin
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION, since, unsupported
 
-from support.plugin_engines import NODES, Engines
+from support.plugin_engines import NODES, Engines, recorded_entries
 from support.sales_plugin import (
     Book,
     Longer,
@@ -219,14 +218,9 @@ def test_the_leader_is_removed_while_the_plugin_is_stopped(group):
 
 
 def test_checksums_begin_with_the_upgrade_and_cover_older_entries():
-    cluster = Engines(code(), version=6)
-    assert sell(cluster, 8) == Sold(0)
-    groups = cluster.engines["n0"].log.groups.values()
-    entries = [one for group in groups for one in group.log.entries if one.kind == COMMANDS]
-    assert not any(b"/checksums" in one.payload for one in entries)
-    cluster.version = 7
-    cluster.restart(code())
-    cluster.call("placement", 0, FinishUpgrade(7), turns=100)
+    recording = "a sale of 8 at version 6"
+    assert not any(b"/checksums" in one.payload for one in recorded_entries(recording, group=1))
+    cluster = Engines(code(), recording=recording)
     replicas = replicas_of([*builtin(), code(b"new", apply=limited)()])
     for number, group in cluster.engines["n0"].log.groups.items():  # as in `coterie recover`
         list(map((replica := replicas.make(number)).apply, group.log.entries))

@@ -4,7 +4,6 @@ import pytest
 
 from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.protocols.errors import Code
-from coterie.protocols.placement.messages import FinishUpgrade
 from coterie.protocols.plugin import Cancel, Failure, Migration
 from coterie.protocols.plugin_hosting import faults
 from coterie.protocols.plugin_hosting.faults import HistoryChanged
@@ -160,47 +159,29 @@ def test_a_follower_stores_a_snapshot_that_failed_halfway():
 
 
 def test_a_plugin_that_stopped_before_the_upgrade_is_saved_after_it():
-    cluster = Engines(code(apply=picky), version=7, digest_operations=1)
-    sell(cluster, 8), sell(cluster, 3)
-    save(cluster)
-    assert not any(engine.log.groups[1].snapshot for engine in cluster.engines.values())
-    cluster.version = 8
-    cluster.restart(code(apply=picky))
-    cluster.call("placement", 0, FinishUpgrade(8), turns=100)
+    recording = "sales of 8 and 3, which raised at version 7"
+    cluster = Engines(code(apply=picky), recording=recording, digest_operations=1)
+    assert stopped(cluster) == list(NODES)
     assert_compacted(cluster)
     cluster.restart(code(b"fixed"))
     assert sell(cluster, 0) == Sold(11)
 
 
-def sell_before_the_upgrade(plugin, on_n2, count=60):
-    cluster = Engines(plugin, version=7, journal_bytes=1_000)
-    cluster.version = 8
-    cluster.restart(plugin)
-    cluster.restart(*on_n2, nodes=["n2"])
-    save(cluster)
-    for _ in range(count):
-        assert type(sell(cluster, 1)) is Sold
-        assert all(input_bytes(cluster.guest(node)) < 1_200 for node in NODES)
-        assert all(cluster.guest(node).data.outline_bytes() < 2_000 for node in NODES)
-    return cluster
-
-
 @pytest.mark.parametrize("plugins", [[], [code(None, apply=raising)]])
-def test_a_journal_stays_bounded_before_the_upgrade_and_is_resynced_after_it(plugins):
-    cluster = sell_before_the_upgrade(code(None), plugins)
-    cluster.call("placement", 0, FinishUpgrade(8), turns=200)
+def test_a_journal_that_overflows_in_an_old_log_is_resynced(plugins):
+    recording = "60 sales that n2 skipped at version 7"
+    cluster = Engines(code(None), recording=recording, down=["n2"], journal_bytes=1_000)
+    cluster.restart(*plugins, nodes=["n2"])
+    assert input_bytes(cluster.guest("n2")) < 1_200
     assert_compacted(cluster)
     cluster.restart(code(None), nodes=["n2"])
     assert cluster.machine("n2").total == 60
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_journal_with_a_gap_is_neither_saved_nor_replayed(restarts):
+def test_an_old_log_of_a_plugin_that_could_not_be_saved_reaches_the_fix(restarts):
     unsavable = code(None, snapshot=lambda _: {}[1])
-    cluster = sell_before_the_upgrade(unsavable, [unsavable], count=220)
-    cluster.guest("n2").stop("apply", MemoryError())
-    cluster.call("placement", 0, FinishUpgrade(8), turns=600)
-    assert cluster.machine("n2") is None and stopped(cluster) == list(NODES)
+    cluster = Engines(unsavable, recording="220 unsaved sales at version 7", journal_bytes=1_000)
     save(cluster)
     if restarts:
         cluster.restart(unsavable)
@@ -209,24 +190,21 @@ def test_a_journal_with_a_gap_is_neither_saved_nor_replayed(restarts):
     assert sell(cluster, 0) == Sold(220)
 
 
-@pytest.mark.parametrize("version", [7, 8])
 @pytest.mark.parametrize("error", [MemoryError, SystemExit])
-def test_a_passing_fault_costs_a_retry(version, error):
+def test_a_passing_fault_costs_a_retry(error):
     def fail(*_):
         machine.total = 99
         raise error
 
-    cluster = Engines(code(), version=version, digest_operations=1)
+    cluster = Engines(code(), digest_operations=1)
     (machine := cluster.machine(cluster.leader(1))).apply = fail
     sell(cluster, 8)
     assert repeat(cluster, 1, Sell(8)) == Sold(0) and sell(cluster, 0) == Sold(8)
     assert not stopped(cluster) and error.__name__ in str(cluster.warnings)
-    # Before version 8, the plugin's size schedules the comparisons, and it was briefly unknown.
     for _ in range(6):
         sell(cluster, 0)
     assert not cluster.stops and [cluster.machine(node).total for node in NODES] == [8] * 3
-    if version == 8:
-        cluster.assert_equal()
+    cluster.assert_equal()
 
 
 def test_a_plugin_that_cannot_start_or_make_its_machine_stops_alone():

@@ -1,4 +1,4 @@
-"""Builds a log for a scenario. Today's code applies it meanwhile, so a scenario can read results."""
+"""Builds a scenario's log. Today's code applies it meanwhile, so a scenario can read results."""
 
 import itertools
 import random

@@ -241,17 +241,25 @@ def queue_corners(log):
     log.send(lease)
     log.send(queue.Put("q", (queue.Row(b"behind", group="g"), queue.Row(b"plain"))))
     log.send(queue.Put("q", (queue.Row(b"new"),) * 3, atomic=True))
-    log.send(queue.DeleteQueue("q"), queue.Declare("q", settings))
-    # A lease that expires over a limit that was lowered.
-    (message,) = log.send(queue.Put("q", (queue.Row(b"job"),))).ids
-    log.send(queue.Settle("q", (queue.Settlement(message, log.send(lease).first, queue.NACK),)))
-    log.send(lease)
-    log.send(queue.Configure("q", queue.QueueSettings(max_deliveries=1)))
-    log.wait(1)
-    expire_messages(log)
     # One key for puts with different options.
     for priority in (0, 1):
         log.send(queue.Put("q", (queue.Row(b"job", priority=priority),), atomic=True), key=b"key")
+    log.rise()
+
+
+@scenario(PARTITION)
+def lowered_limit(log):
+    """A lease expires on a message that is over its queue's new limit of deliveries."""
+    lease = queue.Lease("q", client=1, consumer=1, count=1, begun=True)
+    log.send(queue.Declare("q", queue.QueueSettings()))
+    (message,) = log.send(queue.Put("q", (queue.Row(b"job"),))).ids
+    log.send(queue.Settle("q", (queue.Settlement(message, log.send(lease).first, queue.NACK),)))
+    log.wait(60)
+    expire_messages(log)
+    log.send(lease)
+    log.send(queue.Configure("q", queue.QueueSettings(max_deliveries=1)))
+    log.wait(60)
+    expire_messages(log)
     log.rise()
 
 
@@ -310,6 +318,18 @@ def rewritten_ttls(log):
         log.rise()
 
 
+@scenario(PARTITION, since=2)
+def volatile_without_a_decision(log):
+    """At first, a client stored a cache's settings in one partition after another."""
+    log.send(cache.Configure("c", durable=False, max_bytes=0, partitions=3))
+
+
+@scenario(PARTITION, since=2)
+def limit_without_a_decision(log):
+    log.send(cache.Configure("c", durable=True, max_bytes=6_000, partitions=3))
+    log.send(cache.Set("c", "first", b"v"))
+
+
 @scenario(PARTITION, is_external=True)
 def external_cache(log):
     for _ in range(2):
@@ -333,6 +353,23 @@ def deadlock(log):
         for held, wanted in zip(clients, reversed(clients), strict=True):
             log.send(lock.Acquire(wanted, owner=owners[held].grant), client=clients[held])
         log.rise()
+
+
+@scenario(CONTROL, seeds=3)
+def lock_claims(log):
+    """Requests with `once` share a claim, until the last of them is cancelled."""
+    draw, numbers = log.draw, [0]
+    clients = [log.open_session() for _ in range(2)]
+    for _ in rounds(log):
+        name, client = draw.choice("ab"), draw.choice(clients)
+        shared, wait, once = (draw.random() < chance for chance in (0.3, 0.7, 0.8))
+        if draw.random() < 0.4:
+            log.send(lock.Release(name, draw.choice([0, *numbers[-4:]])), client=client)
+            continue
+        log.send(lock.Acquire(name, shared, wait, once=once), client=client)
+        numbers.append(log.replica.number)
+        if draw.random() < 0.3:
+            log.cancel_last("lock", client)
 
 
 @scenario(CONTROL, seeds=3)
@@ -380,6 +417,13 @@ def full_events(log):
     log.send(coordination.SetEvent("another"), client=first)
     log.send(session.EndSession(log.sessions[first]), client=first, has_session=False)
     log.send(coordination.WaitEvent(NAMES[5], wait=False), client=third)
+
+
+@scenario(CONTROL)
+def full_events_in_use(log):
+    """None is idle, so only the reserve has a place for the newcomer."""
+    for names in (NAMES[:20], NAMES[20:], [NEWCOMER]):
+        log.send(*map(coordination.SetEvent, names), client=log.open_session())
 
 
 @scenario(CONTROL, since=2)
@@ -502,10 +546,10 @@ def plugin_in_the_wrong_group(log):
 @scenario(PARTITION, enabled=PLUGINS, has_plugins=True, since=7)
 def plugin_keys_expire(log):
     """More keys than one entry expires."""
-    for number in range(150):
+    for number in range(SMALL + 2):
         log.send(Stamp(1), key=b"%d" % number)
     log.wait(3_600)
-    log.send(Stamp(1), key=b"149")
+    log.send(Stamp(1), key=b"%d" % number)
 
 
 @scenario(CONTROL, enabled=PLUGINS, has_plugins=True)
@@ -543,3 +587,13 @@ def plugin_is_removed(log):
         log.configure()
         log.send(Issue(1), client=client)
         log.compare()
+
+
+@scenario(CONTROL, enabled=PLUGINS, has_plugins=True, since=9)
+def plugin_is_enabled_later(log):
+    """Only the rise itself calls for a snapshot."""
+    log.rise()
+    if log.version >= 6:
+        for plugins in ({"stamps": 1}, PLUGINS):
+            log.plugins = plugins | {"removals of tickets": 1}
+            log.configure()
