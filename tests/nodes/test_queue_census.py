@@ -10,7 +10,6 @@ from coterie.nodes.server import queue_census
 from coterie.protocols.queue import stats
 from coterie.protocols.queue.activity import Inspector
 from coterie.protocols.queue.messages import Declare, QueueSettings, QueueStatsList
-from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.queue_leader import Harness, put
 
@@ -89,17 +88,14 @@ def test_a_lost_partition_is_not_reported(env):
     assert census.finish()["count"] == 0
 
 
-@pytest.mark.parametrize(("version", "longest"), [(6, QUEUES), (7, STEP)])
-def test_the_dashboard_reads_short_pages(env, monkeypatch, version, longest):
+def test_the_dashboard_reads_short_pages(env, monkeypatch):
     monkeypatch.setattr(queues, "PAGE", STEP)
     pages, found = [], {}
 
     async def request(call, _):
-        if failure := unsupported("queue", call.operation, {CLUSTER: version}):
-            return failure
         pages.append(env.table.stats(call.operation, 0))
         return QueueStatsList(tuple(pages[-1]))
 
     reader = queues.QueueReader(SimpleNamespace(driver=SimpleNamespace(request=request)))
     assert asyncio.run(reader._read(1, found))
-    assert len(found) == QUEUES and max(map(len, pages)) == longest
+    assert len(found) == QUEUES and max(map(len, pages)) == STEP

@@ -125,16 +125,6 @@ def test_a_block_that_misses_its_deadlock_requests_again_and_keeps_its_lock(clus
     assert cluster.locks() == {"a": 2} and not held.session.aborted
 
 
-def test_a_session_learns_that_the_cluster_version_has_risen(cluster):
-    cluster.replica.moment.cluster_version = 5
-    client = CoreClient(cluster)
-    session = shared(client, "a").session
-    assert not session.supports(6)
-    cluster.replica.moment.cluster_version = 6
-    client.pass_time(6.0)
-    assert session.supports(6)
-
-
 def within(client: CoreClient, owner: Call, name: str, **settings: Any) -> Call:
     """Ask for a lock within a transaction."""
     operation = Acquire(name, owner=owner.result.transaction, **settings)

@@ -392,9 +392,8 @@ def test_reads_go_to_their_homes_in_one_frame_per_node():
     assert len(batches) == 3 and sorted(node for node, _, _ in reader.flush()) == NODES
 
 
-@pytest.mark.parametrize("supported", [{}, {**CURRENT, "mesi": 2}], ids=["version 1", "redis"])
-def test_nodes_that_cannot_serve_as_homes_get_plain_reads(supported):
-    caches = located(supported).caches
+def test_nodes_that_cannot_serve_as_homes_get_plain_reads():
+    caches = located({**CURRENT, "mesi": 2}).caches
     assert caches.home_read("c", "k", True).operation == Read("c", "k", True)
     [call] = caches.home_read_many("c", KEYS, True)
     assert call.operation == ReadMany("c", tuple(KEYS), True)

@@ -103,11 +103,6 @@ def test_a_response_that_may_be_older_than_its_lease_is_not_used(user):
     assert receiver.result[0].delivery.token > taken.token
 
 
-def test_a_leader_of_unknown_version_gets_credit(user):
-    user.core.nodes.supported = {}
-    assert bodies(user.get("jobs")) == [b"a"] and Take not in user.cluster.seen
-
-
 def test_a_message_that_is_passed_on_late_has_a_new_lease(user):
     receiver = unanswered(user, confirms=True)
     (taken,) = user.cluster.table("jobs").queues["jobs"].store.leased.values()

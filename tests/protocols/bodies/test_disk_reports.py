@@ -71,17 +71,6 @@ def test_a_full_node_keeps_files_that_a_lagging_peer_does_not_know(cluster):
     assert cluster.files("n2") == numbers
 
 
-def test_only_peers_of_version_4_get_reports():
-    """An older one would drop the whole frame."""
-    cluster = Cluster(versioned=True)
-    cluster.supported["n3"] = 4
-    cluster.create()
-    packets = []
-    cluster.cut = packets.append
-    fill(cluster, "n2")
-    assert {packet.to for packet in packets if type(packet.message) is DiskReport} == {"n3"}
-
-
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("needs_snapshot", [False, True])
 def test_a_node_that_resumes_gets_its_copies_back_and_stops_reporting(

@@ -7,7 +7,6 @@ from coterie.protocols.mesi.messages import Expire, Increment
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import SAME_END, StoredValue
 from coterie.protocols.plugin import Moment
-from coterie.protocols.versions import unsupported
 
 COUNT = Increment("c", "k", ttl_us=100)
 
@@ -35,5 +34,3 @@ def test_increments_keep_the_ttl_of_an_external_counter(row, ttl_us):
     assert resolve(COUNT, row).ttl_us == ttl_us
 
 
-def test_only_the_ttl_needs_an_upgraded_cluster():
-    assert unsupported("mesi", COUNT, {}) and not unsupported("mesi", Increment("c", "k"), {})

@@ -509,18 +509,6 @@ def test_an_idle_home_records_a_failover_for_the_next_home(monkeypatch):
     assert [task.failover_epoch for task in tasks if type(task) is RaiseFence] == [1]
 
 
-def test_a_failover_is_recorded_only_once_the_cluster_reaches_version_3():
-    harness = CacheHarness((), external=True, version=2)
-    harness.store.restart(failover=True)
-    replaced(harness)
-    harness.run()
-    pass_time(harness, 1.2)
-    assert harness.home.serving and not list(harness.log.machine.snapshot())
-    harness.log.moment.cluster_version = 3
-    pass_time(harness, 1.2)
-    assert harness.log.machine.failover_epoch == 1 and harness.home.backend.ready
-
-
 @pytest.mark.parametrize("ahead", ["version", "fence", "unrecorded version"])
 def test_a_store_that_is_ahead_of_the_log_is_refused_until_it_is_emptied(ahead, monkeypatch):
     harness = CacheHarness((), external=True)

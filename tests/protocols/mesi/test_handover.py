@@ -436,11 +436,6 @@ def test_an_acknowledgement_from_before_a_fetch_ends_no_lease(harness):
     assert not node(harness).transferring
 
 
-def test_there_is_no_handover_before_cluster_version_3(harness):
-    harness.log.moment.cluster_version = 2
-    assert not node(harness).manager.begin(GROUP, "home2")
-
-
 def test_a_write_after_a_clear_is_handed_over(harness, monkeypatch):
     copy_one_chunk(harness)
     monkeypatch.setattr(values, "CHUNK_ROWS", 1)

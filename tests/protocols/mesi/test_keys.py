@@ -12,7 +12,6 @@ from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.mesi.validation import validate
 from coterie.protocols.plugin import Moment, Request
-from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.cache_harness import CACHE, GROUP, CacheHarness
 
@@ -116,9 +115,8 @@ def test_a_ttl_read_is_retried_while_the_store_fails():
     assert (failure.code, failure.detail) == (Code.BUSY, (STORE_FAULT,))
 
 
-def test_a_ttl_read_needs_valid_names_and_cluster_version_3():
+def test_a_ttl_read_needs_valid_names():
     assert validate(GetTtl(CACHE, "")).code is validate(GetTtl("", "k")).code is Code.BAD_NAME
-    assert unsupported("mesi", GetTtl(CACHE, "k"), {CLUSTER: 2}).code is Code.UNSUPPORTED
 
 
 @pytest.mark.parametrize("volatile", [False, True])

@@ -52,14 +52,6 @@ def test_a_short_queue_stays_in_memory(env: Leader) -> None:
     assert not env.reads
 
 
-def test_nothing_is_sealed_below_cluster_version_3() -> None:
-    env = Leader()
-    env.group.replica.moment.cluster_version = 2
-    env.put(*BODIES)
-    assert not env.table.shared.files.uses
-    assert MEMORY in env.fill().text
-
-
 def test_a_failed_seal_is_retried_after_a_pause() -> None:
     env = Leader()
     env.request(put(*BODIES))

@@ -32,7 +32,6 @@ from coterie.protocols.queue.messages import (
     SettleOwn,
 )
 from coterie.protocols.queue.state import causes
-from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.queue_leader import Harness, come, put
 from support.queue_partition import SECOND, VERBS, Partition
@@ -110,17 +109,13 @@ def test_an_older_cluster_keeps_no_causes(partition):
     partition.lease()
     partition.pass_time(31)
     assert partition.query(CountCauses("q")) == CauseCounts((), 1)
-    for request in (Discard("q", (1,)), CountCauses("q"), Peek("q", retrying=True)):
-        assert unsupported("queue", request, {CLUSTER: 5})
 
 
-@pytest.mark.parametrize("version", [5, 6])
-def test_the_leader_logs_names_only_from_version_6(version):
+def test_the_leader_logs_the_names_of_workers():
     leader = Harness()
     leader.plugin.identify = lambda client: (f"mailer-{client}", "address")
     leader.request(Declare("q", QueueSettings()), put(b"a", b"b"))
     come(leader, credit=2, waiting=2)
-    leader.group.replica.moment.cluster_version = version
     store = leader.table.queues["q"].store
     first, _ = store.leased.values()
     rows = (Settlement(first.id, first.token, NACK),)
@@ -129,8 +124,8 @@ def test_the_leader_logs_names_only_from_version_6(version):
     leader.pass_time(31)
     leader.rest()
     names = [cause.worker for cause in store.causes.live.values()]
-    assert names == (["mailer-7"] * 2 if version == 6 else [])
-    assert any(b"mailer" in entry.payload for entry in leader.group.log) == (version == 6)
+    assert names == ["mailer-7"] * 2
+    assert any(b"mailer" in entry.payload for entry in leader.group.log)
 
 
 def test_counting_and_discarding(partition):
@@ -198,12 +193,9 @@ def test_a_page_reads_no_dead_letter_before_its_cursor(partition, monkeypatch):
     assert min(read) == ids[1_501] and len(read) < 30
 
 
-def test_cursors_and_selections_need_version_9_and_are_checked():
+def test_cursors_and_selections_are_checked():
     for request in (Peek("q", dead=True, after=1), ResolveByCause("q", ("a",))):
-        assert unsupported("queue", request, {CLUSTER: 8})
-        assert not unsupported("queue", request, {CLUSTER: 9})
         assert CHECKS[type(request)](request) is None
-    assert not unsupported("queue", Peek("q", dead=True), {CLUSTER: 1})
     bad = Peek("q", after=-1), ResolveByCause("q", ("a" * 256,)), ResolveByCause("q", (), above=-1)
     assert all(CHECKS[type(request)](request) for request in bad)
 

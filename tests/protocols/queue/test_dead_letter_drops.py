@@ -6,7 +6,7 @@ from coterie.protocols.errors import Code
 from coterie.protocols.migration import rules
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dead_letters
-from coterie.protocols.queue.dead_letters import REVIEW_S, DropSettings
+from coterie.protocols.queue.dead_letters import DropSettings
 from coterie.protocols.queue.messages import (
     REJECTED,
     DropDeadLetters,
@@ -126,15 +126,6 @@ def test_a_followers_shortage_counts(env):
     env.plugin.on_message("node2", report)
     env.wait(1)
     assert dead(env) == [2, 1, 0]
-
-
-def test_an_older_cluster_gets_no_entry(env):
-    env.group.replica.moment.cluster_version = rules.KEPT_DEAD_LETTERS - 1
-    entries = len(env.group.log)
-    use_share(env, 100)
-    env.pass_time(REVIEW_S)
-    env.turn()
-    assert len(env.group.log) == entries
 
 
 def test_drops_keep_up_with_deaths(env):

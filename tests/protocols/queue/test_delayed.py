@@ -6,7 +6,6 @@ import pytest
 
 from coterie.protocols.queue.messages import EndDelays, MarkUnreadable, Peek
 from coterie.protocols.queue.state import table
-from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.queue_partition import SECOND, Partition
 
@@ -60,6 +59,3 @@ def test_only_the_named_delays_end():
     assert [row.id for row in partition.peek(Peek("q", 9, delayed=9)).messages] == [first]
 
 
-def test_both_need_version_6():
-    for request in (EndDelays("q", (1,)), Peek("q", delayed=1)):
-        assert unsupported("queue", request, {CLUSTER: 5})

@@ -83,13 +83,11 @@ def test_a_repair_that_is_only_slow_keeps_the_order() -> None:
     assert consume(env) == BODIES
 
 
-@pytest.mark.parametrize("version", [3, 4])
-def test_a_lease_that_runs_out_before_its_body_comes_counts_no_delivery(version: int) -> None:
+def test_a_lease_that_runs_out_before_its_body_comes_counts_no_delivery() -> None:
     env = damaged()
-    env.group.replica.moment.cluster_version = version
     env.request(Configure("q", QueueSettings(visibility_us=SECOND // 5, max_deliveries=1)))
     first = consume(env)
-    assert first == (OTHERS if version == 4 else [])
+    assert first == OTHERS
     env.damaged = set()
     assert sorted(first + consume(env)) == BODIES
 

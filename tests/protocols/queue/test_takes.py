@@ -99,12 +99,10 @@ def test_a_redelivery_is_not_taken(env):
     assert env.request(nack, Take("q", 10, 1))[1] == Taken(0)
 
 
-@pytest.mark.parametrize(("version", "takeable"), [(5, None), (6, 2)])
-def test_a_delivery_says_what_is_left(env, version, takeable):
-    env.group.replica.moment.cluster_version = version
+def test_a_delivery_says_what_is_left(env):
     env.request(put(b"a", b"b", b"c"))
     come(env)
-    assert env.notifications()[0][1].takeable == takeable
+    assert env.notifications()[0][1].takeable == 2
 
 
 @pytest.mark.parametrize("take", [Take("q", -1, 1), Take("q", 1, 0), Take("q", 1, 1001)])

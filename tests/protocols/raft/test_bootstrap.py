@@ -243,12 +243,12 @@ def test_other_plugins_do_not_join() -> None:
     cluster.crash("n3")
     cluster.disks["n3"] = Disk()
     cluster.incarnations["n3"] = 999
-    cluster.plugins["n3"] = (("other", 1), ("raft", 1))
+    cluster.plugins["n3"] = tuple(pair for pair in PLUGINS if pair[0] != "raft")
     cluster.boot("n3")
     cluster.advance(0.01)
     failure = cluster.ports["n3"].stopped
     assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert "lacks note 1" in failure.text
+    assert "lacks raft 1" in failure.text
     assert cluster.nodes["n3"].cluster == 0
 
 

@@ -14,7 +14,7 @@ from coterie.protocols.raft.messages import NodeHeartbeat
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Member
 
-from support.raft_harness import RaftCluster
+from support.raft_harness import PLUGINS, RaftCluster
 
 SETTINGS = Settings()
 REST_S = SETTINGS.rest_beats * SETTINGS.heartbeat_s
@@ -148,7 +148,7 @@ def test_responses_for_a_busy_group_do_not_count_for_a_hibernating_one():
 
 def test_new_versions_reach_a_hibernating_partition():
     cluster = idle()
-    versions = cluster.group("n1").replica.versions = (("note", 2), ("raft", 1))
+    versions = cluster.group("n1").replica.versions = tuple((dict(PLUGINS) | {"note": 2}).items())
     cluster.beat("n1")
     assert cluster.group("n1", 1).configuration.plugins == versions
 

@@ -4,7 +4,6 @@ from copy import deepcopy
 
 import pytest
 
-from coterie.protocols.raft.consensus import rollback
 from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendRejected,
@@ -171,15 +170,6 @@ def test_a_restarted_majority_still_elects(absent, seconds):
         cluster.restart(name)
     cluster.advance(seconds)
     assert len(cluster.leaders()) == 1
-
-
-def test_a_leader_that_ignores_the_rollback_is_replaced(monkeypatch):
-    monkeypatch.setattr(rollback, "on_lost_entries", lambda *_: None)
-    cluster, disks = started()
-    commit(cluster, "a")
-    roll_back(cluster, "n3", disks)
-    cluster.advance(4.0)
-    assert cluster.texts("n3") == ["a"]
 
 
 def forgotten_write(seed=0):

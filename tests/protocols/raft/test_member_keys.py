@@ -3,10 +3,8 @@
 import msgspec
 import pytest
 
-from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.messages import Introduce, Introduced, ListedKeys
-from coterie.protocols.records import Configuration, Member
-from coterie.protocols.versions import CLUSTER
+from coterie.protocols.records import Member
 
 from support.raft_harness import PLUGINS, Disk, RaftCluster
 
@@ -14,15 +12,14 @@ from support.raft_harness import PLUGINS, Disk, RaftCluster
 class KeyedCluster(RaftCluster):
     """The nodes in `keyed` have the key "key of NAME"."""
 
-    def __init__(self, keyed=("n1", "n2", "n3"), version=5):
-        self.keyed, self.version, self.lent = set(keyed), version, {}
+    def __init__(self, keyed=("n1", "n2", "n3")):
+        self.keyed, self.lent = set(keyed), {}
         super().__init__(bootstrapped=False)
         self.lost = lambda packet: False
         self.cut = lambda packet: self.lost(packet) or not self.admits(packet.to, packet.sender)
         self.advance(2.0)
 
     def boot(self, name, client_endpoint=""):
-        self.plugins[name] = ((CLUSTER, self.version), *PLUGINS)
         return super().boot(name, key=self.key(name))
 
     def key(self, name):
@@ -107,15 +104,6 @@ def test_an_announcement_from_an_earlier_disk_changes_no_key():
     earlier = msgspec.structs.replace(introduction.member, incarnation=7)
     cluster.hand("n2", "n1", msgspec.structs.replace(introduction, member=earlier, key="other"))
     assert "other" not in cluster.nodes["n1"].keys.trusted.names
-
-
-def test_no_key_is_listed_before_version_5():
-    cluster = KeyedCluster(version=4)
-    assert [cluster.admitted(name) for name in FIRST] == [{"shared"}] * 3
-    cluster.trace.clear()
-    cluster.advance(2.0)
-    assert not [line for line in cluster.trace if Introduce.__name__ in line]
-    assert len(msgspec.msgpack.decode(encode(Configuration(1, ())))) == 4
 
 
 def test_a_removed_key_stays_out_after_a_restart_without_a_leader():
@@ -230,7 +218,7 @@ def test_a_node_without_a_list_believes_only_a_response_to_itself(has_cluster):
 
 
 def test_an_empty_node_learns_that_its_cluster_lists_no_keys():
-    cluster = KeyedCluster(version=4)
+    cluster = KeyedCluster(keyed=())
     cluster.wipe("n1", 999)
     cluster.advance(5.0)
     assert cluster.group("n1").members["n1"] == Member("n1", 999, True)

@@ -135,10 +135,11 @@ def test_an_unfit_node_neither_votes_nor_accepts_a_transfer():
     group = cluster.group("n2")
     term = group.term
     cluster.set_full("n2")
+    reports = cluster.on_wire(sender="n2")
     cluster.hand("n1", "n2", TimeoutNow(0, term))
     cluster.hand("n3", "n2", RequestVote(0, term + 1, 99, term, transfer=True))
     assert (group.term, group.role) == (term, Role.FOLLOWER)
-    assert not cluster.on_wire(sender="n2")
+    assert cluster.on_wire(sender="n2") == reports
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

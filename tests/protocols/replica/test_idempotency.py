@@ -6,17 +6,15 @@ import msgspec
 import pytest
 
 from coterie.clients.core.topics import seen_keys
-from coterie.nodes.engine.version_gate import VersionGate
 from coterie.protocols.common import scopes
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Increment
-from coterie.protocols.plugin import Command, Request
+from coterie.protocols.plugin import Command
 from coterie.protocols.queue.messages import Declare, Put, QueueSettings, Row, StoredRange
 from coterie.protocols.queue.state import dedup
 from coterie.protocols.queue.state.dedup import with_derived_ids
 from coterie.protocols.replica import idempotency
 from coterie.protocols.replica.restoring import restore
-from coterie.protocols.versions import CLUSTER
 
 from support.control_group import ControlGroup
 from support.queue_leader import Harness
@@ -106,15 +104,6 @@ def test_a_subscriber_forgets_keys_by_age_and_by_number(monkeypatch):
     seen = seen_keys.SeenKeys()
     assert [seen.add(("t", b"a"), now) for now in (0, 299, 300)] == [True, False, True]
     assert all(seen.add(("t", digest), 300) for digest in (b"b", b"c", b"a"))
-
-
-def test_no_key_enters_a_group_below_version_7(group):
-    log = Mock(leader=lambda _: ("node", 1), configuration=lambda: Mock(plugins=((CLUSTER, 6),)))
-    gate = VersionGate("node", log, {1: group.replica}, Mock(refusal=lambda *_: None))
-    request = Request("queue", 1, 0, 1, 0, 0, [4, 5], [Put("q", ROWS)] * 2, keys={5: (b"a", 0)})
-    assert not gate.key_failures(request)
-    group.replica.moment.cluster_version = 6
-    assert {n: one.code for n, one in gate.key_failures(request).items()} == {1: Code.UNSUPPORTED}
 
 
 def test_a_put_with_derived_ids_finds_only_the_record_of_its_user(group):

@@ -22,7 +22,7 @@ def client_beside_foreign_nodes(count):
 
 def test_a_foreign_majority_is_a_replacement():
     client = client_beside_foreign_nodes(2)
-    client.cluster.elect(None)
+    client.cluster.dead = ENDPOINTS[:1]  # or it would relay to the members
     client.pass_time(2.0)
     assert client.core.replacement.endpoints == ENDPOINTS[1:] and client.core.replacement.certain
 
