@@ -402,7 +402,9 @@ def test_a_late_cancel_spares_other_callers_of_the_same_wait(cluster: Cluster) -
     """As a gateway's callers do: one hung up, the next asked for the same session."""
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
-    first, second = (Call("lock", Acquire("a", once=True, request_id=b"id"), waits=True) for _ in range(2))
+    first, second = (
+        Call("lock", Acquire("a", once=True, request_id=b"id"), waits=True) for _ in range(2)
+    )
     client.core.submit(first, client.now)
     client.exchange()
     cluster.refuse = lambda _, requested: Failure(Code.BUSY) if type(requested) is Cancel else None

@@ -32,5 +32,3 @@ def test_increments_keep_the_ttl_of_an_embedded_counter():
 )
 def test_increments_keep_the_ttl_of_an_external_counter(row, ttl_us):
     assert resolve(COUNT, row).ttl_us == ttl_us
-
-

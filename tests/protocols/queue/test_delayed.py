@@ -57,5 +57,3 @@ def test_only_the_named_delays_end():
     assert [one.id for one in partition.lease(2)] == [second]
     assert partition.apply(EndDelays("q", (second,))).count == 0
     assert [row.id for row in partition.peek(Peek("q", 9, delayed=9)).messages] == [first]
-
-
