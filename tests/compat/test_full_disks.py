@@ -91,6 +91,8 @@ def test_a_node_that_was_stopped_while_full_heals_on_a_roomy_disk(release, today
 def test_a_cluster_rises_while_a_disk_is_still_full(release, today, nodes):
     with full_disks.SmallDisk(nodes.directory / f"node{FULL}") as disk:
         extract(release, "full_disk", nodes.directory)
+        for name in ("boot", "log/lock"):  # The fixture leaves them out.
+            (disk.path / name).write_text("0")
         disk.fill()
         for n in range(3):
             nodes.start(n, today)

@@ -19,6 +19,7 @@ from coterie.clients.runtime.driver import Driver
 from coterie.clients.runtime.host import REAL_HOST
 from coterie.clients.runtime.state import ClientStates
 from coterie.clients.runtime.wire_codec import codec_for
+from coterie.protocols import versions
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import messages as lock
@@ -148,7 +149,8 @@ class Cluster:
         node = f"n{endpoint[-1]}"
         leader = f"n{self.leader[-1]}" if self.leader else ""
         members = tuple(Member(f"n{e[-1]}", 1, True, e) for e in ENDPOINTS)
-        return Located(CLUSTER, node, leader, self.term, self.time_us, members)
+        supported = ((versions.CLUSTER, versions.CLUSTER_VERSION),)
+        return Located(CLUSTER, node, leader, self.term, self.time_us, members, supported=supported)
 
     def _keepalive_response(self, request: RequestFrame[Any], keepalive: KeepAliveRequest) -> Any:
         kept = False

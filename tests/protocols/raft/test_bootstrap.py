@@ -238,17 +238,17 @@ def test_a_late_introduction_of_a_lost_incarnation_changes_nothing() -> None:
     assert len(cluster.leaders()) == 1
 
 
-def test_other_plugins_do_not_join() -> None:
+def test_a_node_that_cannot_run_the_cluster_does_not_join() -> None:
     cluster = bootstrapped()
     cluster.crash("n3")
     cluster.disks["n3"] = Disk()
     cluster.incarnations["n3"] = 999
-    cluster.plugins["n3"] = tuple(pair for pair in PLUGINS if pair[0] != "raft")
+    cluster.plugins["n3"] = (("note", 1), ("raft", 1))
     cluster.boot("n3")
     cluster.advance(0.01)
     failure = cluster.ports["n3"].stopped
     assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert "lacks raft 1" in failure.text
+    assert "upgrade this node" in failure.text
     assert cluster.nodes["n3"].cluster == 0
 
 
