@@ -45,11 +45,12 @@ def _optional_hello(send_hello: Any) -> Any:
 
 def _enable_recovery(sender: Any, **_: object) -> None:
     from . import retries
-    from .worker import chord_recovery, draining
+    from .worker import chord_recovery, draining, repeating
 
     retries.install(sender.app, spawns=getattr(sender, "pool_start_method", None) == "spawn")
     chord_recovery.install(sender.app)
     draining.install(sender.app)
+    repeating.install(sender.app)
 
 
 def _enable_recovery_in_pool(**_: object) -> None:

@@ -6,13 +6,14 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 from celery import current_task, exceptions, states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
@@ -21,19 +22,25 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from ..large_values import check_size
-from ..workers.waiting import ROOM_WAIT_S, Patience
 from .cluster import cluster_at, stored_name
+from .deferred import RESULTS, Deferred
+from .large_messages import is_large
 from .options import require_encryption
 from .results import parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping, in_worker, logger
+from .retries import Retries, WorkerStopping, in_worker, logger, wait_for_room
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
 """The Redis backend calls `on_interval` this often, whatever the caller's `interval`."""
 READS_PER_S = 5_000
 """Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
+
+CHORD_PART = "chord part"
+"""The target of a deferred end of a chord's part. That of a deferred result is its state."""
+PART_FIELDS = ("id", "group", "group_index", "chord", "retries", "first_chord_addition")
+"""What a chord reads of a part's request."""
 
 _failing_chain = ContextVar("failing_chain", default=False)
 _awaited: ContextVar[Any] = ContextVar("awaited", default=None)
@@ -82,6 +89,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
+        self.deferred = Deferred(cluster, RESULTS)
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
@@ -248,40 +256,73 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         request: Any = None,
         **_: Any,
     ) -> Any:
-        arguments = task_id, result, state, traceback, request
-        store = partial(self._store_state, *arguments)
-        if self._custom_set:
-            store = partial(self._retries.call, partial(super()._store_result, *arguments))
-        if request is None or not in_worker():
-            store()
-        elif state == states.SUCCESS:
-            Patience(room_s=ROOM_WAIT_S).call(store)
-        else:
-            try:  # A worker's main process stores failures too, so this must not wait.
-                store()
-            except Full as error:  # Celery would then never settle the message.
-                logger.error("The state %s of task %s is not stored: %s", state, task_id, error)
+        meta = self._get_result_meta(result, state, traceback, request)
+        value = self.encode({**meta, "task_id": bytes_to_str(task_id)})
+        # The limit is on the result alone: the list of a task's children may be as long as a group.
+        if len(value) > CHUNK_BYTES:
+            _check_size(ensure_bytes(self.encode(result)))
+        store = partial(self._store_state, task_id, value, state, getattr(request, "task", None))
         if state in states.READY_STATES:
-            task_name = getattr(request, "task", None)
-            self._cluster.announcements.announce(self._topic(task_id), task_name)
+            self._store_or_defer(
+                store, state, partial(ensure_bytes, value), self._expires_for(state)
+            )
+            return result
+        try:
+            store()
+        except Full as error:
+            if request is None or not in_worker():
+                raise
+            # The task goes on, and its next state replaces this one.
+            logger.error("The state %s of task %s is not stored: %s", state, task_id, error)
         return result
 
-    def _store_state(
-        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
-    ) -> None:
-        """Store a task's state unless it has succeeded. The first state takes one call."""
-        meta = self._get_result_meta(result, state, traceback, request)
-        key = self.get_key_for_task(task_id)
-        value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
-        # The limit is on the result alone: the list of a task's children may be as long as a group.
-        large = len(value) > CHUNK_BYTES
-        if large:
-            _check_size(ensure_bytes(self.encode(result)))
-        ttl = self._expires_for(state)
-        if large or not self._store.add(key, value, ttl):
+    def _store_state(self, task_id: str, value: Any, state: str, task_name: str | None) -> None:
+        """Store a task's encoded state unless it has succeeded. The first state takes one call."""
+        key, data, ttl = (
+            self.get_key_for_task(task_id),
+            ensure_bytes(value),
+            self._expires_for(state),
+        )
+        if self._custom_set:
+            self._retries.call(self._store_through_set, task_id, value, state)
+        elif len(data) > CHUNK_BYTES or not self._store.add(key, data, ttl):
             old = self.decode(self._store.get_large(key))
             if old is None or old["status"] != states.SUCCESS:
-                self._store.set_large(key, value, ttl)
+                self._store.set_large(key, data, ttl)
+        if state in states.READY_STATES:
+            self._cluster.announcements.announce(self._topic(task_id), task_name)
+
+    def _store_through_set(self, task_id: str, value: Any, state: str) -> None:
+        if super()._get_task_meta_for(task_id)["status"] != states.SUCCESS:
+            self._set_with_state(self.get_key_for_task(task_id), value, state)
+
+    def _store_or_defer(
+        self, store: Callable[[], None], target: str, body: Callable[[], bytes], ttl: float | None
+    ) -> None:
+        """A worker raises `Full` only for a write that is too large to defer."""
+
+        def attempt() -> Full | None:
+            try:
+                store()
+            except Full as refusal:
+                if not in_worker() or is_large(encoded := body()):
+                    return refusal
+                self._retries.call(self.deferred.add, target, encoded, refusal, ttl)
+            return None
+
+        if refusal := wait_for_room(attempt):
+            raise refusal
+
+    def store_deferred(self, target: str, body: bytes) -> None:
+        """Repeat a write that was refused. Raises `Full`."""
+        record = self.decode(body)
+        if target != CHORD_PART:
+            self._store_state(record["task_id"], self.encode(record), target, None)
+            return
+        state, result = record["state"], record["result"]
+        if state in states.EXCEPTION_STATES:
+            result = self.exception_to_python(result)
+        self._end_part(Context(record["request"]), state, result, record["cancels"])
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
@@ -312,10 +353,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]
-        self._chord(group_id).start(results)
+        wait_for_room(self._chord(group_id).start, results)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._chord(group_id).set_size(chord_size)
+        wait_for_room(self._chord(group_id).set_size, chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).add(str(result.id))
@@ -324,22 +365,28 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self, request: Any, state: str, result: Any, *, stored: bool = False, **_: Any
     ) -> None:
         """`stored` means that an earlier delivery produced the result."""
-        if request.group and request.id:
-            chord = self._chord(request.group)
-            redelivered = (request.delivery_info or {}).get("redelivered")
-            try:
-                if not stored and (redelivered or state != states.SUCCESS):
-                    chord.cancel_additions(request)
-                chord.part_returned(request, state, result)
-            except Full as error:
-                if state == states.SUCCESS or not in_worker():
-                    raise
-                # As for its state, so that Celery settles the message.
-                logger.error(
-                    "The chord of task %s does not learn of its end: %s", request.id, error
-                )
-            except TooLarge as error:
-                raise EncodeError(f"{error}, or make the chord's body immutable") from error
+        if not (request.group and request.id):
+            return
+        redelivered = (request.delivery_info or {}).get("redelivered")
+        cancels = not stored and bool(redelivered or state != states.SUCCESS)
+
+        def record() -> bytes:
+            fields = {name: value for name, value in vars(request).items() if name in PART_FIELDS}
+            outcome = {"state": state, "result": self.encode_result(result, state)}
+            return ensure_bytes(self.encode({"request": fields, "cancels": cancels, **outcome}))
+
+        store = partial(self._end_part, request, state, result, cancels)
+        try:
+            # Without this part the chord would never end, so one that is too large to defer waits.
+            wait_for_room(self._store_or_defer, store, CHORD_PART, record, None)
+        except TooLarge as error:
+            raise EncodeError(f"{error}, or make the chord's body immutable") from error
+
+    def _end_part(self, request: Any, state: str, result: Any, cancels: bool) -> None:
+        chord = self._chord(request.group)
+        if cancels:
+            chord.cancel_additions(request)
+        chord.part_returned(request, state, result)
 
     def on_chord_part_lost(self, request: Any) -> None:
         """Record that a part's process died before it stored a result."""

@@ -4,7 +4,8 @@
 A worker retries until it is told to stop. Other programs do not retry. Celery's settings for
 retries override both defaults.
 
-A worker also waits for room in a full queue, but only for as long as the publish retry policy says.
+A worker also waits for room in a full queue, for as long as the publish retry policy says. It then
+defers the task (deferred.py).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from celery.exceptions import BackendStoreError, Reject
 from celery.utils.time import get_exponential_backoff_interval
 from kombu.asynchronous import get_event_loop
 from kombu.exceptions import OperationalError
-from kombu.utils.functional import maybe_list, retry_over_time
+from kombu.utils.functional import retry_over_time
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full
@@ -36,6 +37,7 @@ logger = logging.getLogger("coterie.celery")
 P = ParamSpec("P")
 T = TypeVar("T")
 POLL_S = 0.1
+ROOM_PAUSE_S = 1.0
 TASK_ID_POSITION = 5
 """Among the arguments of `Celery.send_task`."""
 DEFAULT_POLICY = {"max_retries": 3, "interval_start": 0, "interval_step": 0.2, "interval_max": 1}
@@ -50,6 +52,8 @@ _signalled = False
 """Whether this process got a signal to stop. Its event loop may still be running."""
 _policy: ContextVar[dict[str, Any] | None] = ContextVar("policy", default=None)
 """The retry policy of the task that a worker is sending. kombu does not pass it to a transport."""
+_defers: ContextVar[bool] = ContextVar("defers", default=False)
+"""Whether that task is deferred if it is refused."""
 
 
 class WorkerStopping(Reject):  # type: ignore[misc]
@@ -92,13 +96,29 @@ class Retries:
             self._conf.result_backend_max_sleep_between_retries_ms,
             full_jitter=True,
         )
-        logger.warning("Waiting for the cluster: %s", error)
-        end = monotonic() + pause_ms / 1000
-        while not (_stopping is not None and (_signalled or _stopping[0])):
-            if (left := end - monotonic()) <= 0:
-                return
-            time.sleep(min(left, POLL_S))
-        raise WorkerStopping(f"the worker stopped during an outage: {error}", True) from error
+        _wait(pause_ms / 1000, error)
+
+
+def _wait(seconds: float, error: BaseException) -> None:
+    """Raises `WorkerStopping`."""
+    logger.warning("Waiting for the cluster: %s", error)
+    end = monotonic() + seconds
+    while not (_stopping is not None and (_signalled or _stopping[0])):
+        if (left := end - monotonic()) <= 0:
+            return
+        time.sleep(min(left, POLL_S))
+    raise WorkerStopping(f"the worker stopped while it waited: {error}", True) from error
+
+
+def wait_for_room(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """In a worker, repeat a call while it raises `Full`. For a write that cannot be deferred."""
+    while True:
+        try:
+            return function(*args, **kwargs)
+        except Full as error:
+            if not in_worker():
+                raise
+            _wait(ROOM_PAUSE_S, error)
 
 
 def in_worker() -> bool:
@@ -151,19 +171,18 @@ def _retry_sends(app: Any) -> None:
     def send(*args: Any, **options: Any) -> Any:
         retry, policy = options.get("retry"), options.get("retry_policy")
         is_retried = enabled if retry is None else retry
-        given = {**(site_policy or {}), **(policy or {})}
-        # Celery's own retries of `Full` may not pause, and repeat the task in the other queues.
-        if given.get("retry_errors") and given.get("max_retries") is not None:
-            others = (one for one in maybe_list(given["retry_errors"]) if not issubclass(Full, one))
-            options["retry_policy"] = given | {"retry_errors": tuple(others)}
         token = _policy.set(_merged(default_policy, policy) if is_retried else None)
+        defers_token = _defers.set(retry is not False)
         try:
-            if not waits_out or retry is not None or policy:
+            if retry is False:
                 return send_task(*args, **options)
             if len(args) <= TASK_ID_POSITION:
                 options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
-            return retries.call(send_task, *args, **options)
+            # A full cache may refuse the declaration of the task's queue.
+            attempt = functools.partial(wait_for_room, send_task, *args, **options)
+            return retries.call(attempt) if waits_out and not (retry or policy) else attempt()
         finally:
+            _defers.reset(defers_token)
             _policy.reset(token)
 
     app.send_task = send
@@ -174,24 +193,40 @@ def _merged(default: dict[str, Any], policy: dict[str, Any] | None) -> dict[str,
     return default | {name: value for name, value in (policy or {}).items() if value is not None}
 
 
-def put_in_all(queues: list[str], put: Callable[[str, Any], None], message: Any) -> None:
+def put_in_all(
+    queues: list[str],
+    put: Callable[[str, Any], None],
+    defer: Callable[[str, Any, Full], None],
+    message: Any,
+) -> None:
     """Raises `Full`. A retry skips the queues that have the message, which Celery's would not."""
 
-    def attempt() -> None:
+    def put_or_defer(queue: str, message: Any) -> None:
+        try:
+            put(queue, message)
+        except Full as error:
+            defer(queue, message, error)
+
+    def attempt(store: Callable[[str, Any], None] = put) -> None:
         nonlocal queues
         refusals = {}
         for queue in queues:
             try:
-                put(queue, message)
+                store(queue, message)
             except Full as error:  # one stalled consumer must not cut off the others
                 refusals[queue] = error
         if queues := list(refusals):
             raise refusals[queues[-1]]
 
-    if (policy := _policy.get()) is None:
-        attempt()
-    else:
-        retry_over_time(attempt, Full, **{name: policy[name] for name in DEFAULT_POLICY})
+    try:
+        if (policy := _policy.get()) is None:
+            attempt()
+        else:
+            retry_over_time(attempt, Full, **{name: policy[name] for name in DEFAULT_POLICY})
+    except Full:
+        if not _defers.get():
+            raise
+        wait_for_room(attempt, put_or_defer)
 
 
 def _on_worker_shutdown(**_: object) -> None:

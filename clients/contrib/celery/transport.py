@@ -23,7 +23,7 @@ from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....bus.unpatched import os_rlock
 from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
-from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, PermissionDenied, Unavailable
+from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, Full, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
@@ -40,6 +40,7 @@ from .broker.retry_guard import RetryGuard
 from .broker.unacked import Held, Unacked
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
+from .deferred import TASKS, Deferred
 from .large_messages import LargeMessages, PartsMissing
 from .migration.unprefixed import MARK, Adoption, Mover
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
@@ -300,7 +301,7 @@ class Channel(virtual.Channel):
                 queues = self._heartbeats.publish(exchange, route, json.dumps(message).encode())
             else:
                 queues = route()
-            put_in_all(queues, put, message)
+            put_in_all(queues, put, self._defer, message)
 
     def _unbound_route(self, exchange: str, routing_key: str) -> str | None:
         name = self._topology.replies.name_of(f"{routing_key}.{exchange}")
@@ -310,6 +311,14 @@ class Channel(virtual.Channel):
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
         self._store(queue, message, self._put_arguments(queue, message))
+
+    def _defer(self, queue: str, message: Any, refusal: Full) -> None:
+        if large_messages.is_large(body := json.dumps(message).encode()):
+            raise refusal
+        Deferred(self._cluster, TASKS).add(queue, body, refusal)
+
+    def put_deferred(self, queue: str, body: bytes) -> None:
+        self._put(queue, json.loads(body))
 
     def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
         if not large_messages.is_large(arguments["body"]):
@@ -613,14 +622,18 @@ class Transport(virtual.Transport):
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         return uri
 
-    def establish_connection(self) -> Any:
-        self.options = TransportOptions(self.client.transport_options)
+    def site(self) -> Cluster:
+        """Return what the URL and the options select, without connecting."""
         cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
         require_encryption("broker_use_ssl", self.client.ssl, cluster)
-        self.cluster = cluster.with_keyprefix(self.options.keyprefix)
+        return cluster.with_keyprefix(TransportOptions(self.client.transport_options).keyprefix)
+
+    def establish_connection(self) -> Any:
+        self.options = TransportOptions(self.client.transport_options)
+        self.cluster = self.site()
         self.topology = Topology(self.cluster)
         self.large_messages = LargeMessages(self.cluster)
-        self.guard = RetryGuard(self.client, cluster.outage)
+        self.guard = RetryGuard(self.client, self.cluster.outage)
         with self.guard.connecting():
             self.topology.ping()
         self.subscriptions: deque[Fetcher] = deque()

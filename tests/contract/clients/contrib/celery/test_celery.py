@@ -421,3 +421,17 @@ def test_an_early_ack_leaves_before_its_task_can_block_the_worker(site, pool):
     site.start(f"worker {pool} -n a@test --without-mingle")
     until(site.runs, "the task", WAIT)
     until(lambda: site.queue.stats()["acked"], "its ack", 10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [2], indirect=True)
+def test_a_next_step_that_its_queue_refuses_is_sent_once_there_is_room(site):
+    site.env["TEST_EARLY_ACK"] = "1"
+    later = site.client.queue(f"{site.name}.later")
+    later.configure(max_length=1)
+    later.put(b"older")
+    first = (site.task("record", "first") | site.task("record").set(queue="later")).delay().parent
+    site.start("worker -c 1 -n a@test --without-mingle")
+    assert first.get(WAIT) == "first"
+    later.purge()
+    until(later.qsize, "the next step", WAIT)

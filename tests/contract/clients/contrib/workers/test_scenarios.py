@@ -178,7 +178,7 @@ def fill(cache):
                 cache.set(f"filler/{size}/{number}", bytes(size))
 
 
-@scenario()
+@scenario(celery="it defers the result, as the next scenario shows")
 def test_a_job_whose_result_is_refused_waits_and_then_stays_as_a_dead_letter(site_on, framework):
     with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
         site = site_on(cluster, "lease=10", retries=0, processes=1)
@@ -194,8 +194,25 @@ def test_a_job_whose_result_is_refused_waits_and_then_stays_as_a_dead_letter(sit
         assert site.app.results(sent) == ["x" * 500_000]
 
 
+@scenario(**dict.fromkeys(["dramatiq", "taskiq", "django"], "the job stays as a dead letter"))
+def test_a_refused_result_delays_no_job_and_is_stored_once_there_is_room(site_on, framework):
+    with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
+        site = site_on(cluster, "lease=2", retries=0, processes=1, threads=1)
+        sent = site.app.send("large", [(100_000,)] * 5)
+        site.app.send_group([("large", 100_000)] * 2, callback=("count", 9))
+        results = client.cache(f"{site.namespace}.{framework.RESULTS}")
+        fill(results)
+        with site.worker():
+            until(lambda: site.queue.stats()["acked"] >= 7, "all jobs", 25)
+        results.delete_prefix("filler/")
+        with site.worker():
+            assert site.app.results(sent) == ["x" * 100_000] * 5
+            site.until(acked=8, dead=0)
+    assert sorted(site.lines("done")) == ["9", *["large"] * 7]
+
+
 @scenario(
-    celery="its publish retry policy decides the wait, which test_celery_full_queue.py checks",
+    celery="it defers the step, which test_celery_full_queue.py checks",
     django="django.tasks has no pipelines",
 )
 @pytest.mark.parametrize("gets_room", [True, False])
