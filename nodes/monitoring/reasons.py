@@ -287,6 +287,14 @@ def store_problem(nodes: list[str], text: str) -> Reason:
     return Reason(Cause.STORE, f"{', '.join(nodes)}: {text}", step)
 
 
+def stores_differ(parties: list[tuple[list[str], str]]) -> Reason:
+    """Each party is some nodes, and the URL of their store."""
+    listed = "; ".join(f"{', '.join(nodes)}: {url}" for nodes, url in parties)
+    message = f"the nodes use different Redis stores ({listed}), so caches can serve old values"
+    step = "restart them with a --store that leads all to the same server and database"
+    return Reason(Cause.STORE, message, step)
+
+
 def near_limit(nodes: list[str], use: Use) -> Reason:
     is_for_queues = use.limit in (QUEUE_MEMORY.name, QUEUE_DISK.name)
     limit = f"limit of {use.most}"

@@ -56,7 +56,7 @@ from .connector import ERRORS, Connector, NotConnected
 from .dispatcher import TASK_S
 from .handshake import ConnectionRefusal
 from .memory import FENCED_OUT, FULL, TOMBSTONE_S
-from .urls import display
+from .urls import database, display
 
 CHECK_S = 1.0
 """Interval between health checks."""
@@ -144,6 +144,9 @@ class RedisStore:
         self._partitions: dict[GroupId, _Partition] = {}
         self._stamps = itertools.count()
         self._fault, self._full, self._warning = _Problem(), _Problem(), _Problem()
+        self._database = database(urls[0])
+        self._run_id = ""
+        """That of the one server, at the last check. Empty for a Redis Cluster, or without INFO."""
         self._monitor: asyncio.Task[None] | None = None
 
     def start_monitor(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -178,6 +181,7 @@ class RedisStore:
         fault, full = self._fault.text, self._full.text
         return {
             "url": ",".join(map(display, self._urls)),
+            "server": f"{self._run_id}/{self._database}" if self._run_id else "",
             "kind": self._connector.kind,
             "up": bool(self._connector.kind) and not fault,
             "full": bool(full),
@@ -197,11 +201,12 @@ class RedisStore:
         for at in used if self._connector.kind == "cluster" else used[:1]:
             try:
                 async with asyncio.timeout(TASK_S):
-                    _, (refusal, policy) = await self._evaluate(_CHECK, [at.fence], [])
+                    _, (refusal, policy, run_id) = await self._evaluate(_CHECK, [at.fence], [])
             except ERRORS:
                 await self._connector.follow_cluster()
                 raise
             self._refusal(refusal)
+            self._run_id = "" if self._connector.kind == "cluster" else run_id.decode()
             if policy not in (b"", b"noeviction"):
                 self._warning.report(
                     f"maxmemory-policy is {policy.decode()}: reads may miss what was written; "

@@ -59,7 +59,8 @@ CHECK = (
     + """
 -- KEYS: fence
 if info('replication', 'role') == 'slave' then return redis.error_reply(demoted) end
-return {refusal, info('memory', 'maxmemory') == '0' and '' or info('memory', 'maxmemory_policy')}
+local policy = info('memory', 'maxmemory') == '0' and '' or info('memory', 'maxmemory_policy')
+return {refusal, policy, info('server', 'run_id')}
 """
 )
 

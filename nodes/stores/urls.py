@@ -86,6 +86,13 @@ def display(url: str) -> str:
     return re.sub(r"(?<=://)[^/]*@", "", address) + (f"?{database[1]}" if database else "")
 
 
+def database(url: str) -> int:
+    """The database number of a validated URL."""
+    sentinel = parse_sentinel(url)
+    pool = ConnectionPool.from_url(sentinel.primary("localhost", 1) if sentinel else url)
+    return int(pool.connection_kwargs.get("db", 0))
+
+
 def _check_redis_py(urls: tuple[str, ...]) -> None:
     """Check the strictest requirement first, so that one upgrade is enough."""
     for requirement, applies in (

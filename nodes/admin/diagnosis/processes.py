@@ -15,6 +15,7 @@ from ...monitoring.reasons import (
     short_key_window,
     slow_disk,
     store_problem,
+    stores_differ,
 )
 from ..report import Report
 from .survey import Survey
@@ -91,3 +92,16 @@ def store_problems(reports: Mapping[str, Report]) -> list[Reason]:
         if store and (store.failure or store.warning):
             nodes.setdefault(store.failure or store.warning, []).append(name)
     return [store_problem(names, text) for text, names in nodes.items()]
+
+
+def store_differences(reports: Mapping[str, Report]) -> list[Reason]:
+    """Compare the servers if all nodes name theirs, because one URL can lead to several servers,
+    such as localhost, and several URLs to one."""
+    stores = {name: one.process.store for name, one in reports.items() if one.process.store}
+    by_server = all(store.server and store.up for store in stores.values())
+    nodes: dict[frozenset[str], list[str]] = {}
+    for name, store in stores.items():
+        place = [store.server] if by_server else store.url.split(",")
+        nodes.setdefault(frozenset(place), []).append(name)
+    parties = [(names, stores[names[0]].url) for names in nodes.values()]
+    return [stores_differ(parties)] if len(parties) > 1 else []

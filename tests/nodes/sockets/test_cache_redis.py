@@ -19,6 +19,7 @@ from urllib.request import urlopen
 import pytest
 
 import coterie
+from coterie.nodes.admin.status import collect
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
@@ -180,6 +181,13 @@ def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: P
         pass
     with new_cluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
         assert client.cache("c")["k"] == b"embedded"
+
+
+def test_nodes_identify_their_server_and_database(redis, stored):
+    def servers():
+        return {one.process.store.server for one in collect(stored.endpoints).reports.values()}
+
+    until(lambda: servers() == {f"{redis.client.info()['run_id']}/0"}, "one server")
 
 
 def test_an_invalid_store_is_refused_at_once() -> None:
