@@ -4,7 +4,7 @@ import pytest
 
 from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.protocols.errors import Code
-from coterie.protocols.placement.machine import PlacementTable
+from coterie.protocols.placement.machine import PlacementTable, Vacancies
 from coterie.protocols.placement.messages import AddMember, Changed, RecordDead, RemoveMember
 from coterie.protocols.placement.repair import Repair
 from coterie.protocols.plugin import Moment
@@ -290,8 +290,8 @@ def test_a_joiner_that_died_after_it_connected_delays_no_other():
     assert table_of(site).dead == (first.name,)
 
 
-def lose_two_of_five():
-    site = new_site("a" * 6, nodes=5, labelled=False, repair_s=2)
+def lose_two_of_five(version=10):
+    site = new_site("a" * 6, nodes=5, labelled=False, version=version, repair_s=2)
     for name in ("node1", "node2"):
         site.nodes[name].crash()
         site.until(lambda name=name: is_without(site, name))
@@ -314,6 +314,22 @@ def test_a_dead_member_is_unreplaced_until_a_node_joins_or_it_is_removed():
     site.remove("node2")
     site.until(lambda: "node2" not in table_of(site).nodes, step_s=0.001)
     assert not table_of(site).vacancies.nodes
+
+
+@pytest.mark.parametrize(("version", "left"), [(9, []), (10, ["node2"])])
+def test_a_removal_before_the_addition_leaves_the_other_dead_member_unreplaced(version, left):
+    site = lose_two_of_five(version)
+    site.remove("node1")
+    site.until(lambda: "node1" not in table_of(site).nodes)
+    site.run(1)
+    assert unreplaced(site) == ["node2"]
+    newcomer = site.sim.membership.add()
+    site.until(lambda: newcomer in table_of(site).staying())
+    site.run(3)
+    assert unreplaced(site) == left
+    site.remove("node2")
+    site.until(lambda: "node2" not in table_of(site).nodes)
+    assert table_of(site).vacancies == Vacancies()
 
 
 def test_a_member_that_returns_fills_one_place():
