@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from ..protocols.errors import KINDS, Code
 from ..protocols.plugin import Failure
+from .terminal import LAYOUT, escaped
 
 T = TypeVar("T")
 
@@ -34,6 +35,10 @@ class CoterieError(Exception):
 
     code: Code | None = None
     detail: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        """The text may quote another program, and a traceback takes it to a terminal."""
+        return escaped(super().__str__(), keep=LAYOUT)
 
 
 class Timeout(CoterieError, TimeoutError):

@@ -1,7 +1,8 @@
 """Escapes the characters with which a user's text could command a terminal.
 
 Names, bodies and error texts come from other programs. Commands escape all their text in the output
-stream, and the library its log lines in a filter, so no single `echo` or `warning` can forget it.
+stream, the library its log lines in a filter, and its errors in their base class. So no single
+`echo`, `warning` or `raise` can forget it.
 """
 
 from __future__ import annotations

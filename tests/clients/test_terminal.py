@@ -4,6 +4,7 @@ import json
 import logging
 import re
 import sys
+import traceback
 from pathlib import Path
 
 import click
@@ -15,8 +16,11 @@ import coterie
 from coterie.__main__ import cli
 from coterie.clients.cli.common import echo_bytes, echo_json
 from coterie.clients.cli.console import EscapingConsole
+from coterie.clients.errors import CLASSES, error_of
 from coterie.clients.runtime import host  # noqa: F401  (every client imports it)
-from coterie.clients.terminal import LOGGERS
+from coterie.clients.terminal import CONTROLS, LOGGERS
+from coterie.nodes.monitoring.logs import LineFormatter
+from coterie.protocols.plugin import Failure
 
 TEXT = "é\x1b]0;title\x07\x9b2J\r\u202e\u200f"
 SHOWN = r"é\x1b]0;title\x07\x9b2J\r\u202e\u200f"
@@ -73,6 +77,19 @@ def test_a_log_line_and_its_traceback_are_escaped(suffix, caplog):
     assert f"queue {SHOWN}" in caplog.text and f"ValueError: {SHOWN}" in caplog.text
     logger.error("queue %s", "jobs")
     assert caplog.records[-1].msg == "queue %s"
+
+
+@pytest.mark.parametrize("code", CLASSES)
+def test_an_errors_traceback_is_escaped(code):
+    error = error_of(Failure(code, TEXT))
+    assert "".join(traceback.format_exception(error)).count(SHOWN) == 1
+
+
+@pytest.mark.parametrize("form", ["logfmt", "json"])
+def test_a_nodes_log_line_is_escaped(form):
+    fields = {"msg": TEXT, "fields": {"name": TEXT}, "exc_info": (None, ValueError(TEXT), None)}
+    record = logging.makeLogRecord({"levelname": "ERROR", **fields})
+    assert not CONTROLS.search(LineFormatter("node1", form).format(record))
 
 
 def test_no_logger_or_console_of_the_package_is_left_out():
