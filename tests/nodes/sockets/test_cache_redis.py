@@ -184,10 +184,11 @@ def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: P
 
 
 def test_nodes_identify_their_server_and_database(redis, stored):
-    def servers():
-        return {one.process.store.server for one in collect(stored.endpoints).reports.values()}
+    def places():
+        stores = [one.process.store for one in collect(stored.endpoints).reports.values()]
+        return {(store.url, store.server) for store in stores}
 
-    until(lambda: servers() == {f"{redis.client.info()['run_id']}/0"}, "one server")
+    until(lambda: places() == {(redis.url, f"{redis.client.info()['run_id']}/0")}, "one server")
 
 
 def test_an_invalid_store_is_refused_at_once() -> None:

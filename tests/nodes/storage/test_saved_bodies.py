@@ -21,10 +21,9 @@ from coterie.nodes.plugins import installed
 from coterie.nodes.storage import backup
 from coterie.nodes.storage.disk import FileDisk
 from coterie.nodes.storage.dry_run import dry_run
-from coterie.nodes.storage.jump import RISE
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.restore import restore_backup
-from coterie.nodes.storage.verify import verify_backup
+from coterie.nodes.storage.verify import verify_backup, verify_snapshot
 from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
 from coterie.protocols.queue.messages import Declare, Purge, Put, QueueSettings, Row, Seal, SealPart
@@ -224,7 +223,8 @@ def test_wal_verify_names_damaged_and_missing_files(nodes):
 
 
 def test_wal_verify_checks_a_file_that_the_log_creates_only_if_it_is_there(backlog, nodes):
-    backlog.partition.replica.moment.number += RISE
+    [restored] = nodes[0].glob("snapshots/1-*")
+    backlog.partition.replica.moment.number = verify_snapshot(restored).header.number
     backlog.seal("third")
     backlog.append_to(nodes[0])
     assert "2 files" in run(wal, "verify", nodes[0])
