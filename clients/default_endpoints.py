@@ -12,14 +12,24 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 from collections.abc import Iterator, Sequence
 
 DEFAULT_ENDPOINT = "tcp://127.0.0.1:7001"
 FILE_BYTES_MAX = 4_096
 
+VARIABLE = "COTERIE_ENDPOINTS"
+_MISSPELT = re.compile(r"COTERIE_END_?POINTS?", re.IGNORECASE)
+
 
 def default_endpoints() -> str:
-    """Return a comma-separated list that starts with `DEFAULT_ENDPOINT`."""
+    """Return a comma-separated list that starts with `DEFAULT_ENDPOINT`.
+
+    Raises ValueError if a misspelt variable names the cluster that was meant.
+    """
+    for variable, value in os.environ.items():
+        if value and _MISSPELT.fullmatch(variable) and VARIABLE not in os.environ:
+            raise ValueError(f"the variable {variable} has no effect; did you mean {VARIABLE}?")
     announced = _read_announced()
     if DEFAULT_ENDPOINT not in announced:
         return DEFAULT_ENDPOINT

@@ -127,12 +127,19 @@ def _parse_endpoints(context: click.Context, _: click.Parameter, value: str) -> 
     return found
 
 
+def _default_endpoints() -> str:
+    try:
+        return default_endpoints()
+    except ValueError as error:
+        raise WrongUsage(str(error)) from None
+
+
 def endpoints_option(command: F, expose_value: bool = False) -> F:
     """Add --endpoints, which `connected` uses."""
     return click.option(
         "--endpoints",
         envvar="COTERIE_ENDPOINTS",
-        default=default_endpoints,
+        default=_default_endpoints,
         callback=_parse_endpoints,
         expose_value=expose_value,
         help="Nodes to contact, as HOST:PORT,… "

@@ -35,7 +35,10 @@ class KeyFile:
     """A key file that may be replaced while it is in use. Raises `KeyFileError`."""
 
     def __init__(self, path: KeyPath) -> None:
-        self.path = parsing.path(path).absolute()
+        try:
+            self.path = parsing.path(path).absolute()
+        except ValueError as error:
+            raise KeyFileError(f"the path of the key file, {os.fspath(path)}, {error}") from None
         self._stamp = self._read_stamp()
         self.current = load(self.path)
         self.owner = ""
@@ -205,6 +208,8 @@ def _convert(fields: dict[str, Any]) -> Keys:
         texts = [text.strip() for text in texts if text.strip()]
         if name not in ("name", "endpoints") and not all(map(is_key, texts)):
             raise ValueError(f"has an invalid key in {name}; copy all {KEY_LENGTH} characters")
+        if name in ("name", "endpoints") and any(map(parsing.has_placeholder, texts)):
+            raise ValueError(f"has a placeholder in {name} that was not replaced")
         fields[name] = tuple(texts) if name in _LISTS else "".join(texts)
     for name in ("secret", "cluster"):
         if not fields.get(name):

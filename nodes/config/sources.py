@@ -30,6 +30,8 @@ QUOTED_CHARS_MAX = 300
 _PREFIX = "COTERIE_"
 _MISSPELT_RATIO = 0.85
 """Higher than for a file's keys, because other programs' variables may have the same prefix."""
+_GUESSED_PARTS = re.compile(r"^node_|_(file|path|dir|url)$")
+"""What other servers' variables have, as in COTERIE_HTTP_TOKEN_FILE."""
 
 _PORT_OF_SERVICE = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 _NAME_OF_LINK = re.compile(r"/[^/]+/coterie", re.IGNORECASE)
@@ -107,7 +109,7 @@ class Sources:
         self._environ = {
             name: value for name, value in environ.items() if not _is_set_by_platform(name, value)
         }
-        _check_spelling(self._environ, self._settings)
+        _check_spelling(self._environ, self._settings, self.flags)
         self._values: dict[str, str] = {}
         self._absolute: set[str] = set()
         self.used: dict[str, tuple[str, str]] = {}
@@ -195,14 +197,19 @@ def _is_set_by_platform(variable: str, value: str) -> bool:
     return variable.endswith("_PORT") and bool(_PORT_OF_SERVICE.fullmatch(value))
 
 
-def _check_spelling(environ: Mapping[str, str], known: Mapping[str, Setting]) -> None:
+def _check_spelling(
+    environ: Mapping[str, str], known: Mapping[str, Setting], flags: Mapping[str, str | None]
+) -> None:
     """Reject a variable that is nearly a setting's, because the setting would keep its default."""
     for variable, value in environ.items():
         if not variable.upper().startswith(_PREFIX) or not value.strip():
             continue
         key = toml_text.normalize_key(variable[len(_PREFIX) :])
+        key = key if key in known else _GUESSED_PARTS.sub("", key)
         close = toml_text.closest_key(key, known, _MISSPELT_RATIO)
-        if close and (meant := _PREFIX + close.upper()) not in environ:
+        if close is None or flags.get(close) is not None:
+            continue
+        if (meant := _PREFIX + close.upper()) not in environ:
             raise ConfigurationError(variable, None, f"is not a setting; did you mean {meant}?")
 
 

@@ -3,6 +3,8 @@
 import pytest
 
 from coterie import Client
+from coterie.clients.config import key_files
+from coterie.clients.default_endpoints import default_endpoints
 from coterie.nodes.config.configuration import SETTINGS, ConfigurationError, NodeConfiguration
 
 PLACEHOLDERS = [
@@ -75,11 +77,38 @@ def test_a_client_takes_no_placeholder_as_its_name():
 
 @pytest.mark.parametrize(
     ("variable", "meant"),
-    [("COTERIE_HTTP_TOKN", "HTTP_TOKEN"), ("COTERIE_KEY", "KEYS"), ("coterie_zone", "ZONE")],
+    [
+        ("COTERIE_HTTP_TOKN", "HTTP_TOKEN"),
+        ("COTERIE_HTTP_TOKEN_FILE", "HTTP_TOKEN"),
+        ("COTERIE_KEY_FILE", "KEYS"),
+        ("COTERIE_DATA_DIR", "DATA"),
+        ("COTERIE_NODE_NAME", "NAME"),
+        ("coterie_zone", "ZONE"),
+    ],
 )
 def test_a_misspelt_variable_is_refused(variable, meant):
     with pytest.raises(ConfigurationError, match=f"did you mean COTERIE_{meant}"):
         configured({variable: "value"})
+
+
+def test_a_variable_is_no_slip_if_the_setting_is_given():
+    assert configured({"COTERIE_NODE_NAME": "other"}, name="node1").name == "node1"
+
+
+def test_a_misspelt_variable_does_not_lead_a_client_to_the_default_cluster(monkeypatch):
+    monkeypatch.delenv("COTERIE_ENDPOINTS", raising=False)
+    monkeypatch.setenv("COTERIE_ENDPOINT", "127.0.0.1:1")
+    with pytest.raises(ValueError, match="did you mean COTERIE_ENDPOINTS"):
+        default_endpoints()
+
+
+@pytest.mark.parametrize("field", ["name", "secret", "cluster", "endpoints"])
+def test_a_key_file_takes_no_placeholder(field, tmp_path):
+    key_files.save(file := tmp_path / "admin.key", key_files.new_cluster()[1])
+    kept = [line for line in file.read_text().splitlines() if not line.startswith(field)]
+    file.write_text("\n".join([*kept, f'{field} = "${{VALUE}}"']))
+    with pytest.raises(ValueError, match=f"(placeholder|invalid key) in {field}"):
+        key_files.load(file)
 
 
 def test_the_variables_of_other_programs_are_no_slips():

@@ -16,7 +16,7 @@ from coterie.protocols.users.messages import User
 @pytest.mark.parametrize("command", ["grant web --allow lock:*:read", "add new --token"])
 @pytest.mark.parametrize(("races", "code"), [(users.ATTEMPTS - 1, 0), (users.ATTEMPTS, 75)])
 def test_a_change_that_keeps_losing_races_gives_up(monkeypatch, tmp_path, command, races, code):
-    cluster = MagicMock(**{"cluster_version.return_value": 5})
+    cluster = MagicMock()
     cluster.users().users = [User("web")]
     cluster.change_users.side_effect = [*[Indeterminate("changed")] * races, None]
     monkeypatch.setattr(users, "administration", lambda endpoints: nullcontext(cluster))
@@ -32,10 +32,12 @@ def test_a_change_that_keeps_losing_races_gives_up(monkeypatch, tmp_path, comman
         (User("web", key="k"), "rotate web --token", 0, "web: kept its key, added a token"),
         (User("web", token_hash=b"t"), "rotate web --token", 0, "web: replaced its token"),
         (User("web", ("lock:*:read",), admin=True), "revoke web lock:*:read", 1, "is an admin"),
+        (User("web"), "grant web --allow queue:$APP.*:write", 64, "placeholder"),
+        (User("web"), "add new --token --allow queue:${APP}:write", 64, "placeholder"),
     ],
 )
 def test_a_command_claims_only_what_it_did(monkeypatch, tmp_path, present, command, code, output):
-    cluster = MagicMock(**{"cluster_version.return_value": 5})
+    cluster = MagicMock()
     cluster.users().users = [present]
     monkeypatch.setattr(users, "administration", lambda endpoints: nullcontext(cluster))
     key_files.save(admin := tmp_path / "admin.key", key_files.new_cluster()[1])
