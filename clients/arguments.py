@@ -102,6 +102,12 @@ def check_blocking(what: str, blocking: object) -> None:
 
 
 def to_seconds(duration: Duration) -> float:
+    """Return the seconds of a number, a `timedelta` or a string with a unit.
+
+    ```python
+    assert coterie.to_seconds("1m30s") == 90
+    ```
+    """
     if isinstance(duration, (float, int)):
         return duration
     if isinstance(duration, str):
@@ -150,12 +156,6 @@ def check_seconds(what: str, duration: Duration) -> float:
         limit = f"{SECONDS_MAX:.0f} (366 days)"
         raise ValueError(f"{what} must be a number of seconds from 0 to {limit}, not {duration!r}")
     return seconds
-
-
-def check_retention(duration: Duration) -> float:
-    if isinstance(duration, str) and (doubt := parsing.minutes_or_months(duration)):
-        raise ValueError(f"dead_retention={duration!r} {doubt}")
-    return check_seconds("dead_retention", duration)
 
 
 def check_lease(what: str, duration: Duration) -> float:

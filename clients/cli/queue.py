@@ -300,7 +300,7 @@ def _count(text: str) -> int:
 )
 @click.option(
     "--dead-retention",
-    type=Limit(parsing.retention),
+    type=Limit(parsing.duration),
     metavar="S",
     help="Limit on how long dead letters are kept.",
 )

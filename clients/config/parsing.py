@@ -151,13 +151,6 @@ def minutes_or_months(text: str) -> str:
     return f"could be minutes or months; write {count:g}m or {count * 30:g}d"
 
 
-def retention(text: str) -> float:
-    """A duration after which data is deleted."""
-    if doubt := minutes_or_months(text):
-        raise ValueError(doubt)
-    return duration(text)
-
-
 def path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
     """A path as a shell would read it, relative to `base`. One that exists as written is kept."""
     text = os.fspath(given)

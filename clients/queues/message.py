@@ -37,6 +37,7 @@ from .keeping import RunningBlocks
 from .refusals import Refusal, carry_out, refusal
 from .sharing import join_settlement
 from .signals import is_exit_by_signal
+from .start_check import StartCheck
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
@@ -328,6 +329,19 @@ class AsyncMessage(BaseMessage):
         seconds = check_lease("seconds", seconds)
         await self._settle(EXTEND, round(seconds * 1e6))
 
+    async def may_start(self, *, wait: bool = True) -> bool:
+        """Whether a job that has waited in this program may still start.
+
+        It may not if its queue is paused or its lease is lost. Then `release` the message.
+        Without `wait`, the result is also False if only the cluster could tell.
+        """
+        if self._lease.receipt.settled:
+            return False
+        check = self._channel.driver.state(StartCheck)
+        return check.is_certain(self._lease) or (
+            wait and await check.ask(self._channel, self._lease)
+        )
+
     async def __aenter__(self) -> AsyncMessage:
         self._keep()
         return self
@@ -387,6 +401,7 @@ class Message(BaseMessage):
     release = blocking(AsyncMessage.release, releases=True)
     reject = blocking(AsyncMessage.reject, releases=True)
     extend = blocking(AsyncMessage.extend, releases=True)
+    may_start = blocking(AsyncMessage.may_start)
     __exit__ = blocking(AsyncMessage.__aexit__, releases=True)
 
     @guarded(recover=lambda message: message.__exit__(*interrupt_details()))

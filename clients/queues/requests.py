@@ -17,7 +17,6 @@ from ..arguments import (
     check_integer,
     check_lease,
     check_mapping,
-    check_retention,
     check_seconds,
 )
 from ..core.queues.declarations import Defaults
@@ -79,7 +78,7 @@ def _setting(name: str, value: Any) -> int:
         return 0
     if name != "dead_retention":
         return _count(name, value, ", or None for no limit")
-    if not (retention_us := round(check_retention(value) * 1e6)):
+    if not (retention_us := round(check_seconds("dead_retention", value) * 1e6)):
         raise ValueError("dead_retention must be over 0, or None to keep dead letters")
     return retention_us
 

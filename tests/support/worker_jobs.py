@@ -28,6 +28,8 @@ class Options(NamedTuple):
     processes: int = 2
     threads: int = 8
     time_limit_s: float = 0
+    tasks: int = 1
+    """How many jobs a taskiq worker with one thread takes on at once."""
 
     @classmethod
     def of_worker(cls):

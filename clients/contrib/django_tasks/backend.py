@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from django.tasks.backends.base import BaseTaskBackend  # type: ignore[import-untyped]
 from django.tasks.exceptions import (  # type: ignore[import-untyped]
+    InvalidTask,
     InvalidTaskBackend,
     TaskResultDoesNotExist,
 )
@@ -34,6 +35,11 @@ def seconds_until_due(record: Record) -> float:
     return max(due - time.time(), 0) if due else 0
 
 
+def _check_number(name: str, value: object) -> None:
+    if not isinstance(value, int | float) or not 0 <= value <= DELAY_MAX_S:
+        raise ValueError(f"{name} must be from 0 to {DELAY_MAX_S}, not {value!r}")
+
+
 class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
     """A backend for `django.tasks`. Django makes one for each thread, and they share a client."""
 
@@ -46,19 +52,31 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        if unknown := params.keys() - {"BACKEND", "OPTIONS", "QUEUES"}:
+            raise InvalidTaskBackend(
+                f"TASKS[{alias!r}] has the unknown key {min(unknown)!r}; remove it, or move it "
+                f"into OPTIONS, which takes URL, {', '.join(NUMBERS)}"
+            )
         options = {**NUMBERS, **self.options}
         try:
             self.site = site_at(options.pop("URL", "coterie://"))
             for name, value in options.items():
                 if name not in NUMBERS:
                     raise ValueError(f"unknown option {name!r}; use URL, {', '.join(NUMBERS)}")
-                if not isinstance(value, int | float) or not 0 <= value <= DELAY_MAX_S:
-                    raise ValueError(f"{name} must be from 0 to {DELAY_MAX_S}, not {value!r}")
+                _check_number(name, value)
         except (TypeError, ValueError) as error:
             raise InvalidTaskBackend(f"the OPTIONS of TASKS[{alias!r}]: {error}") from None
         self.numbers: dict[str, float] = options
         self.supports_get_result = options["RESULT_TTL"] > 0
         self.results = self.site.cache("tasks.results")
+
+    def validate_task(self, task: Task) -> None:
+        super().validate_task(task)
+        try:
+            for name in ("retries", "time_limit"):
+                _check_number(name, getattr(task, name, None) or 0)
+        except ValueError as error:
+            raise InvalidTask(str(error)) from None
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         self.validate_task(task)

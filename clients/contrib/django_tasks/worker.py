@@ -61,6 +61,8 @@ class Worker:
             job.ack()
         elif delay_s > 1:
             job.retry(Put.of(job.body, delay_s, record.priority))
+        elif not job.may_start():
+            job.release()
         else:
             record.worker_ids = (stored or record).worker_ids
             try:
@@ -77,7 +79,13 @@ class Worker:
             if job.message.deliveries >= max(job.source.max_deliveries, 2):
                 raise WorkerLost(f"it was not finished in {job.message.deliveries - 1} deliveries")
             retries = self._option(task, "retries")
-            record.value = self._run(self._start(record))
+            self._store_start(record)
+            if not job.may_start():  # The write may have waited out an outage.
+                job.release()
+                return
+            result = record.to_result(self._backend.alias)
+            task_started.send_robust(type(self._backend), task_result=result)
+            record.value = self._run(result)
             retries = 0  # Running it again would not make its result fit.
             self._finish(record, "SUCCESSFUL", ROOM_WAIT_S)
         except BaseException as error:
@@ -89,16 +97,13 @@ class Worker:
         own = getattr(task, name, None)
         return self._backend.numbers[name.upper()] if own is None else float(own)
 
-    def _start(self, record: Record) -> TaskResult:
+    def _store_start(self, record: Record) -> None:
         record.status = "RUNNING"
         record.times["last_attempted_at"] = timezone.now().isoformat()
         record.times.setdefault("started_at", record.times["last_attempted_at"])
         record.worker_ids.append(self._backend.site.client.name)
         with contextlib.suppress(Full, TooLarge):
             self._backend.store(record, WORKER)
-        result = record.to_result(self._backend.alias)
-        task_started.send_robust(type(self._backend), task_result=result)
-        return result
 
     def _run(self, result: TaskResult) -> Any:
         limit_s = self._option(result.task, "time_limit")

@@ -15,8 +15,9 @@ from ...errors import Timeout
 from ...queues.queue import Queue
 from ..workers.jobs import DELAY_MAX_S, PRIORITY_MAX, PRIORITY_MIN, TEXT_CHARACTERS, Put, Source
 from ..workers.site import site_at
-from .cluster import call, current, finishing, in_worker, running, this_thread
-from .consumer import IDENTITY, Consumer, Delivery, number_of, seconds_until_due
+from . import threads
+from .cluster import call, current, finishing, in_actor, in_worker, running, this_thread
+from .consumer import IDENTITY, Consumer, Delivery, check_numbers, number_of, seconds_until_due
 
 COPIES = "dramatiq.retries"
 JOIN_S = 1.0
@@ -61,6 +62,8 @@ class CoterieBroker(dramatiq.Broker):
         elif signal in ("ack", "nack") and isinstance(args[0], Delivery):
             current.set(None)
             running.discard(args[0].job)
+        elif signal == "worker_boot":
+            threads.watch(in_actor)
         elif signal == "worker_shutdown":  # Dramatiq would go on receiving until its actors end.
             for thread in list(args[0].consumers.values()):
                 thread.stop()
@@ -95,6 +98,8 @@ class CoterieBroker(dramatiq.Broker):
         self, message: dramatiq.Message[Any], *, delay: int | None = None
     ) -> dramatiq.Message[Any]:
         copy = message.copy()
+        if not isinstance(message, Delivery):
+            call(lambda: check_numbers(copy))
         if isinstance(message, Delivery) and "traceback" in copy.options:
             copy.options["traceback"] = copy.options["traceback"][:TEXT_CHARACTERS]
         if isinstance(parent := finishing(), Delivery) and parent.is_continued_by(copy):

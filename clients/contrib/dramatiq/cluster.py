@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import dramatiq
 
 from ..workers.waiting import OUTAGE_ERRORS, ROOM_WAIT_S, Patience
+from . import threads
 
 FIRST_POLL_S, POLL_MAX_S = 0.005, 0.1
 
@@ -23,11 +24,14 @@ running: set[object] = set()
 """The jobs that this process is running."""
 
 
+def in_actor() -> bool:
+    """Whether the caller is an actor, or a thread that one has started."""
+    return current.get() is not None or threading.current_thread() in threads.of_actors
+
+
 def in_worker() -> bool:
-    """Whether this is a worker's thread, or one that an actor may have started."""
-    if getattr(this_thread, "is_worker", False):
-        return True
-    return bool(running) and threading.current_thread() is not threading.main_thread()
+    """Whether the caller waits out an outage: a worker's thread, or a running actor's."""
+    return getattr(this_thread, "is_worker", False) or (bool(running) and in_actor())
 
 
 def finishing() -> Any:

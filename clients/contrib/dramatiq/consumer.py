@@ -22,9 +22,16 @@ IDENTITY = "coterie_identity"
 
 
 def number_of(message: dramatiq.Message[Any], option: str) -> float:
-    """Return an option's value, or 0 if it is no number. Redis's broker takes any value."""
+    """Return an option's value, or 0 if a stored message has no number for it."""
     value = message.options.get(option)
     return value if isinstance(value, int | float) and math.isfinite(value) else 0
+
+
+def check_numbers(message: dramatiq.Message[Any]) -> None:
+    """Raise ValueError for an option of a new message that would be ignored."""
+    for option in ("broker_priority", "eta"):
+        if (value := message.options.get(option)) not in (None, number_of(message, option)):
+            raise ValueError(f"the option {option} must be a finite number, not {value!r}")
 
 
 def seconds_until_due(message: dramatiq.Message[Any]) -> float:
@@ -47,7 +54,10 @@ class Delivery(dramatiq.MessageProxy):
         self.is_returned = False
 
     def start(self) -> None:
-        """Raise `SkipMessage` if a worker that stops has returned the message meanwhile."""
+        """Raise `SkipMessage` if the message goes back to its queue, as when the worker stops."""
+        if not (self.is_returned or self.job.may_start()):
+            self.is_returned = True
+            self.consumer.requeue([self])
         self.consumer.on_started(self)
         if self.is_returned:
             raise SkipMessage

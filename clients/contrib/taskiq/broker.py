@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import math
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware
 
 from ...errors import CoterieError
 from ..workers.jobs import Put, describe
@@ -16,19 +15,8 @@ from ..workers.site import Site
 from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread, logger
 from .cluster import Cluster
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
+from .labels import delay_of, priority_of
 from .listener import Listener
-
-
-@functools.lru_cache(100)  # Each odd value is logged once.
-def _number(label: str, text: str) -> float:
-    """Return a label's value, or 0 if it is no number. Redis's brokers take any value."""
-    try:
-        if not math.isnan(value := float(text)):
-            return value
-    except ValueError:
-        if text not in ("", "None"):
-            logger.warning("The label %s is ignored, because %r is no number", label, text)
-    return 0.0
 
 
 class CoterieBroker(AsyncBroker):
@@ -67,10 +55,12 @@ class CoterieBroker(AsyncBroker):
         queue = self._cluster.queue(labels.get("queue_name") or self.queue_name)
         delivery = current.get()
         is_retry = delivery is not None and delivery.task_id == message.task_id
-        delay_s = _number("delay", str(labels.get("delay")))
-        if delay_s and not is_retry and delay_s == self._back_off_of(message.task_name):
-            delay_s = 0.0
-        put = Put.of(message.message, delay_s, _number("priority", str(labels.get("priority"))))
+        try:
+            put = self._put_of(message, is_retry)
+        except ValueError as error:
+            if delivery and delivery.result:  # taskiq would log the error, and ack.
+                delivery.on_refused(error)
+            raise
         if delivery and is_retry and delivery.may_retry_on(queue.name):
             delivery.retry = put
         elif delivery and delivery.result:  # taskiq would log the error, and ack.
@@ -85,12 +75,19 @@ class CoterieBroker(AsyncBroker):
             waits = in_worker()
             await Patience(waits).call_async(put.to(queue, may_repeat=waits))
 
+    def _put_of(self, message: BrokerMessage, is_retry: bool) -> Put:
+        delay_s = delay_of(message.labels)
+        if delay_s and not is_retry and delay_s == self._back_off_of(message.task_name):
+            delay_s = 0.0
+        return Put.of(message.message, delay_s, priority_of(message.labels))
+
     def _back_off_of(self, task_name: str) -> float:
-        """Return a decorator's `delay` beside `retry_on_error`, which delays only the retries."""
+        """Return a decorator's `delay` if `SmartRetryMiddleware` reads it as the back-off."""
         task = self.find_task(task_name)
-        labels = task.labels if task else {}
-        is_retried = str(labels.get("retry_on_error")).lower() == "true"
-        return _number("delay", str(labels.get("delay"))) if is_retried else 0.0
+        if task is None or str(task.labels.get("retry_on_error")).lower() != "true":
+            return 0.0
+        is_read = any(isinstance(one, SmartRetryMiddleware) for one in self.middlewares)
+        return delay_of(task.labels) if is_read else 0.0
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:

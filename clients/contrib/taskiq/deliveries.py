@@ -7,9 +7,10 @@ successes. So a middleware watches each task: a failure becomes a dead letter, a
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any
 
 from taskiq import TaskiqMessage, TaskiqMiddleware, TaskiqResult
@@ -40,6 +41,7 @@ class Delivery:
         self.result: TaskiqResult[Any] | None = None
         self.retry: Put | None = None
         self.is_settled = False
+        self.waits_for_thread = False
 
     def may_retry_on(self, queue_name: str) -> bool:
         return queue_name == self.job.source.queue.name and not (self.retry or self.is_settled)
@@ -47,6 +49,11 @@ class Delivery:
     def on_refused(self, error: Exception) -> None:
         """Keep the job as a dead letter, because its result or a next step was not stored."""
         self.failure = self.failure or describe(error)
+
+    def give_back(self) -> None:
+        """Return the job to its queue unstarted."""
+        self.is_settled = True
+        self.listener.intake.in_background(self.job.release)
 
     async def ack(self) -> None:
         if (settle := self.finish()) is not None:
@@ -68,6 +75,30 @@ class Delivery:
             return partial(job.ack, wait=True)
         self.listener.ack_soon(job)
         return None
+
+
+class CheckedFunction:
+    """A sync task's function. Its job waits for a thread after all middleware, so it asks again.
+
+    A process pool gets the plain function, because only this process knows the job.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        update_wrapper(self, function)
+        self._function = function
+        vars(self)["__call__"] = function  # where taskiq looks for an object's type hints
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if (delivery := current.get()) and delivery.waits_for_thread:
+            delivery.waits_for_thread = False
+            # A job that was acked early must run.
+            if not (delivery.is_settled or delivery.job.may_start()):
+                delivery.give_back()
+                raise NoResultError
+        return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self._function,)
 
 
 class Watcher(TaskiqMiddleware):
@@ -94,13 +125,25 @@ class Watcher(TaskiqMiddleware):
             if not same_id:
                 del self._unstarted[delivery.task_id]
 
-    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+    async def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
         if (same_id := self._unstarted.get(message.task_id)) and (task := asyncio.current_task()):
             delivery = same_id[0]
             self._forget(delivery)
             current.set(delivery)
             task.add_done_callback(lambda _: self._on_done(task, delivery))
+            if not await delivery.listener.may_start(delivery.job):
+                delivery.give_back()
+                raise asyncio.CancelledError  # taskiq has no other way to skip a task
+            self._check_in_thread(delivery, message.task_name)
         return message
+
+    def _check_in_thread(self, delivery: Delivery, task_name: str) -> None:
+        task = self.broker.find_task(task_name)
+        if task is None or inspect.iscoroutinefunction(task.original_func):
+            return
+        delivery.waits_for_thread = True
+        if not isinstance(task.original_func, CheckedFunction):
+            task.original_func = CheckedFunction(task.original_func)
 
     def on_error(
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException

@@ -32,6 +32,7 @@ class Listener:
         self._received_at = 0.0
         self._finished: list[Job] = []
         self._mutex = threading.Lock()
+        self._asking = asyncio.Lock()
 
     @classmethod
     async def open(cls, site: Site, name: str) -> Listener:
@@ -52,6 +53,12 @@ class Listener:
             self._received_at = time.monotonic()
         self._taken += 1
         return job
+
+    async def may_start(self, job: Job) -> bool:
+        """See `Job.may_start`. One job asks at a time, as its answer often serves the next too."""
+        async with self._asking:
+            is_certain = job.message.may_start(wait=False)
+            return is_certain or await asyncio.wrap_future(in_thread(job.may_start))
 
     async def settle(self, action: Callable[[], None]) -> None:
         await asyncio.wrap_future(self.intake.in_background(action))

@@ -12,6 +12,7 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 from taskiq.serializers import JSONSerializer
 
+from ...arguments import to_seconds
 from ...cache.keys import key
 from ...errors import CoterieError, TooLarge
 from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
@@ -37,6 +38,8 @@ class CoterieResultBackend(AsyncResultBackend[T]):
         ttl: float | timedelta | str | None = "24h",
         serializer: TaskiqSerializer | None = None,
     ) -> None:
+        if ttl is not None and not to_seconds(ttl) > 0:  # A worker would only log the error.
+            raise ValueError(f"ttl must be above 0, or None to keep the results, not {ttl!r}")
         self.ttl = ttl
         self.serializer = serializer or JSONSerializer()
         self._cluster = Cluster(url)

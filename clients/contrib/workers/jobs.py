@@ -7,13 +7,14 @@ of retries, waits in a cache for the next delivery. Without room there, it becom
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 from ...cache.keys import key
-from ...errors import CoterieError, Full
+from ...errors import CoterieError, Full, StaleLease
 from ...queues.message import Message
 from ...queues.queue import AsyncQueue, Queue
 from .site import Site
@@ -80,7 +81,7 @@ class Source:
 class Job:
     """A message in a worker. The client extends its lease until it is settled.
 
-    Each method waits out an outage. `body` is that of the latest retry, once `load` has returned.
+    Each settlement waits out an outage. `body` is that of the latest retry, once `load` has returned.
     """
 
     def __init__(self, message: Message, source: Source) -> None:
@@ -101,6 +102,14 @@ class Job:
             self._has_copy = copy is not None
             self.body = copy or self.body
 
+    def may_start(self) -> bool:
+        """Whether its lease is certain and its queue is not paused. If not, `release` it."""
+        try:
+            return self.message.may_start()
+        except CoterieError as error:
+            logger.warning("Returning %r, whose lease is in doubt: %s", self.message, error)
+            return False
+
     def ack(self, *, wait: bool = False) -> None:
         self._end(lambda: self.message.ack(wait=wait or self._has_copy))
 
@@ -114,7 +123,11 @@ class Job:
         self._settle(lambda: self.message.nack(delay_s, reason=reason))
 
     def release(self) -> None:
-        self._settle(self.message.release)
+        def release() -> None:
+            with contextlib.suppress(StaleLease):  # It is back in the queue already.
+                self.message.release()
+
+        self._settle(release)
 
     def retry(self, copy: Put, failure: str = "") -> None:
         """Run `copy` in place of this job. A `failure` is counted by the queue."""

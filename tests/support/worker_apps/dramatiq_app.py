@@ -17,7 +17,7 @@ from support.worker_jobs import ASYNC_JOBS, JOBS, Options
 
 QUEUE = "default"
 RESULTS = "dramatiq.results"
-ODD_OPTIONS = ({"broker_priority": "high"}, {"broker_priority": 10**6}, {"eta": None}, {"eta": "?"})
+ODD_OPTIONS = ({"broker_priority": 10**6}, {"eta": None})
 
 
 def worker_commands(options):

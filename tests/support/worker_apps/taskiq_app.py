@@ -13,14 +13,14 @@ from support.worker_jobs import ASYNC_JOBS, JOBS, Options
 
 QUEUE = "taskiq"
 RESULTS = "taskiq.results"
-ODD_OPTIONS = ({"priority": "high"}, {"priority": 10**6}, {"delay": "soon"}, {"delay": -1})
+ODD_OPTIONS = ({"priority": 10**6}, {"delay": None}, {"delay": -1})
 
 
 def worker_commands(options):
     """A taskiq worker listens to one queue, so the option `queues` has no effect."""
     sizes = [f"--workers={options.processes}", f"--max-threadpool-threads={options.threads}"]
     if options.threads == 1:
-        sizes.append("--max-async-tasks=1")
+        sizes.append(f"--max-async-tasks={options.tasks}")
     return [("taskiq", "worker", f"{__name__}:broker_of_worker", *sizes, "--log-level=WARNING")]
 
 

@@ -2,19 +2,24 @@
 
 import asyncio
 import contextlib
+import multiprocessing
 import os
+import time
 import uuid
-from datetime import UTC, datetime
+from concurrent.futures import ProcessPoolExecutor
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from taskiq import (
     Context,
     ScheduledTask,
+    SimpleRetryMiddleware,
     SmartRetryMiddleware,
     TaskiqDepends,
     TaskiqMiddleware,
 )
 from taskiq.acks import AcknowledgeType
+from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
 
 import coterie
@@ -216,18 +221,80 @@ def test_a_sync_task_sends_from_its_own_loop(broker):
     asyncio.run(main())
 
 
-def test_a_label_that_is_no_number_is_ignored_with_a_warning(broker, queue, caplog):
-    kicker = broker.register_task(lambda: None, "task").kicker
-
+def send(broker, task, **labels):
     async def main():
-        await kicker().with_labels(delay=None, priority=1.0).kiq()
-        await kicker().with_labels(priority="urgent", delay=float("nan")).kiq()
-        await kicker().with_labels(priority=float("inf")).kiq()
-        await broker.shutdown()
+        try:
+            await task.kicker().with_labels(**labels).kiq()
+        finally:
+            await broker.shutdown()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "labels", [{"priority": "urgent"}, {"delay": float("nan")}, {"delay": "soon"}, {"delay": "3M"}]
+)
+def test_a_label_that_cannot_be_read_fails_the_send(broker, queue, labels):
+    with pytest.raises(SendTaskError) as raised:
+        send(broker, broker.register_task(lambda: None, "task"), **labels)
+    assert f"the label {min(labels)} must be" in str(raised.value.__cause__)
+    assert queue.peek() == []
+
+
+def test_a_priority_may_be_any_number(broker, queue):
+    for priority in (None, 1.0, float("inf")):
+        send(broker, broker.register_task(lambda: None, "task"), priority=priority)
     assert [message.priority for message in queue.peek(9)] == [127, 1, 0]
-    assert "The label priority is ignored" in caplog.text
+
+
+@pytest.mark.parametrize("delay", [0.75, "0.75", "750ms", timedelta(seconds=0.75)])
+def test_a_delay_is_any_duration(broker, queue, delay):
+    task, sent_at = broker.register_task(lambda: None, "task"), time.monotonic()
+    send(broker, task, delay=timedelta(days=2, hours=1))
+    send(broker, task, delay=delay)
+    queue.get(timeout=30).ack()
+    assert time.monotonic() - sent_at >= 0.75 and queue.stats()["delayed"] == 1
+
+
+def test_a_decorators_delay_holds_if_no_middleware_reads_it(broker, queue):
+    broker.add_middlewares(SimpleRetryMiddleware())
+    task = broker.register_task(lambda: None, "task", retry_on_error=True, delay=600)
+    send(broker, task)
+    send(broker, task, delay=600)
+    assert queue.stats()["delayed"] == 2
+
+
+@pytest.mark.parametrize("ttl", [0, "3M", "1w"])
+def test_a_ttl_that_would_lose_each_result_is_refused_at_once(url, ttl):
+    with pytest.raises((TypeError, ValueError), match=str(ttl)):
+        CoterieResultBackend(url, ttl=ttl)
+
+
+def square(number):
+    return number * number
+
+
+def test_a_sync_task_runs_in_a_process_pool(broker):
+    task = broker.register_task(square, "square")
+
+    async def main():
+        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+            async with working(broker, executor=pool):
+                return (await (await task.kiq(3)).wait_result(0.01, 30)).return_value
+
+    assert asyncio.run(main()) == 9
+
+
+def test_a_sync_task_that_is_registered_late_gets_its_dependencies(broker):
+    def own_name(context: Context = TaskiqDepends()):  # noqa: B008
+        return context.message.task_name
+
+    async def main():
+        async with working(broker):
+            task = broker.register_task(own_name, "late")
+            return (await (await task.kiq()).wait_result(0.01, 30)).return_value
+
+    assert asyncio.run(main()) == "late"
 
 
 @pytest.mark.parametrize(
@@ -241,6 +308,7 @@ def test_a_label_that_is_no_number_is_ignored_with_a_warning(broker, queue, capl
     ],
 )
 def test_only_a_decorators_back_off_delays_no_first_run(broker, queue, declared, given, is_delayed):
+    broker.add_middlewares(SmartRetryMiddleware())
     task = broker.register_task(lambda: None, "task", **declared)
 
     async def main():
