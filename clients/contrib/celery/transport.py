@@ -28,7 +28,6 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
-from ..workers.starts import Starts
 from . import large_messages
 from .broker import leftovers
 from .broker.arguments import QueueArguments
@@ -99,7 +98,6 @@ class Channel(virtual.Channel):
         self._large: LargeMessages = connection.large_messages
         self._unacked = Unacked()
         self._counting = os_rlock()
-        self._starts = Starts(self._cluster.client._channel)
         self._unbound: dict[str, str] = {}
         """The queue that stands in for each reply queue; see replies.py."""
         self._replies: list[Message] = []
@@ -535,10 +533,10 @@ class Channel(virtual.Channel):
     def _may_start(self, message: Message) -> bool:
         outage = self._cluster.outage
         if outage.ongoing:
-            return self._starts.is_certain(message)
+            return message.may_start(wait=False)
         try:
             with outage.watch():
-                return self._starts.may_start(message)
+                return message.may_start()
         except CoterieError as error:
             logger.warning("Returning %r, whose lease is in doubt: %s", message, error)
             return False

@@ -81,7 +81,7 @@ class Source:
 class Job:
     """A message in a worker. The client extends its lease until it is settled.
 
-    Each settlement waits out an outage. `body` is that of the latest retry, once `load` has returned.
+    A settlement waits out an outage. `body` is that of the latest retry, once `load` has returned.
     """
 
     def __init__(self, message: Message, source: Source) -> None:

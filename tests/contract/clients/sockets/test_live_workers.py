@@ -2,6 +2,9 @@
 
 import asyncio
 import inspect
+import signal
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +13,8 @@ from unittest import mock
 import pytest
 
 import coterie
+
+from support.processes import until
 
 LEASE_S = 1.0
 
@@ -108,6 +113,85 @@ def test_a_dropped_message_is_delivered_again(queue):
     assert next(messages).deliveries == 1
     messages.close()
     assert queue.get(timeout=30).deliveries == 2
+
+
+def test_a_program_can_opt_out_of_the_extensions(queue):
+    message = next(queue.messages(auto_extend=False))
+    assert queue.get(timeout=30).id == message.id
+
+
+def test_a_message_may_start_unless_its_queue_is_paused_or_its_lease_is_lost(queue):
+    queue.configure(visibility=600)
+    message = queue.get(timeout=5)
+    queue.pause()
+    until(lambda: not message.may_start(), "the pause")
+    queue.resume()
+    assert message.may_start()
+    message.release()
+    assert not message.may_start()
+
+    queue.configure(visibility=LEASE_S)
+    lost, current = queue.get(timeout=5), queue.get(timeout=30)
+    assert not lost.may_start()
+    assert current.may_start()
+
+
+WORKER = """
+import asyncio, sys, coterie
+endpoints, name, api = sys.argv[1:]
+
+def handle(message):
+    print(message.body.decode(), flush=True)
+    if message.body == b"hold":
+        input()
+
+async def main():
+    await coterie.AsyncClient(endpoints).queue(name).consume(handle).join()
+
+if api == "async":
+    asyncio.run(main())
+else:
+    coterie.Client(endpoints).queue(name).consume(handle).join()
+"""
+
+
+@pytest.fixture(params=["sync", "async"])
+def held_worker(request, cluster, queue):
+    """A worker that is in a long job. Short ones before it have made it prefetch the next five."""
+    queue.purge()
+    queue.put_many([b"short"] * 500 + [b"hold"] + [b"next"] * 5)
+    command = [sys.executable, "-P", "-c", WORKER, ",".join(cluster.endpoints), queue.name]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, request.param], **pipes) as worker:
+        try:
+            assert "hold\n" in worker.stdout
+            yield worker
+        finally:
+            worker.kill()
+
+
+@pytest.mark.slow
+def test_a_worker_starts_nothing_in_a_pause(queue, held_worker):
+    queue.pause()
+    time.sleep(LEASE_S / 2)
+    print(file=held_worker.stdin, flush=True)
+    until(lambda: not queue.stats()["leased"], "the worker to hold nothing")
+    queue.purge()
+    queue.put(b"later")
+    queue.resume()
+    assert held_worker.stdout.readline() == "later\n"
+
+
+@pytest.mark.slow
+def test_a_worker_that_has_stalled_starts_no_job_that_another_has_taken(queue, held_worker):
+    held_worker.send_signal(signal.SIGSTOP)
+    until(lambda: not queue.stats()["leased"], "the end of its leases")
+    while queue.qsize():
+        queue.get(timeout=30).ack()
+    print(file=held_worker.stdin, flush=True)
+    held_worker.send_signal(signal.SIGCONT)
+    queue.put(b"later")
+    assert held_worker.stdout.readline() == "later\n"
 
 
 REFUSALS = {

@@ -1,6 +1,7 @@
 """What the backend for `django.tasks` does beyond `test_scenarios.py`."""
 
 import asyncio
+import dataclasses
 import re
 import signal
 import subprocess
@@ -165,6 +166,24 @@ def test_a_bad_option_is_named(framework, options, text):
 
     with pytest.raises(InvalidTaskBackend, match=text):
         CoterieBackend("default", {"OPTIONS": options})
+
+
+def test_an_option_outside_options_is_refused(framework):
+    from django.tasks.exceptions import InvalidTaskBackend
+
+    from coterie.clients.contrib.django_tasks import CoterieBackend
+
+    with pytest.raises(InvalidTaskBackend, match="unknown key 'URL'"):
+        CoterieBackend("default", {"URL": "coterie:///shop"})
+
+
+@pytest.mark.parametrize("option", [{"time_limit": "5m"}, {"retries": -1}])
+def test_a_tasks_own_bad_option_is_refused_where_it_is_defined(site_on, framework, cluster, option):
+    from django.tasks.exceptions import InvalidTask
+
+    site_on(cluster)
+    with pytest.raises(InvalidTask, match=min(option)):
+        dataclasses.replace(framework.hold, **option)
 
 
 def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):

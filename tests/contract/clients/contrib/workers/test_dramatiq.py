@@ -313,3 +313,40 @@ def test_a_join_reports_an_outage_that_begins_while_it_waits():
             joining.result(1.5)
         cluster.kill(0)
         assert isinstance(joining.exception(30), ConnectionFailed)
+
+
+@pytest.mark.parametrize("options", [{"broker_priority": "5"}, {"eta": "tomorrow"}])
+def test_an_option_that_would_be_ignored_fails_the_send(broker, options):
+    with pytest.raises(ValueError, match=min(options)):
+        broker.enqueue(dramatiq.Message("default", "actor", (), {}, options))
+    assert broker.queue("default").peek() == []
+
+
+def test_only_an_actors_own_threads_wait_out_an_outage(broker, worker, monkeypatch):
+    running, is_over, sent = threading.Event(), threading.Event(), []
+    put = coterie.Queue.put
+
+    def put_after_outage(*arguments, **options):
+        if not is_over.is_set():
+            running.set()
+            raise coterie.Unavailable("no leader")
+        return put(*arguments, **options)
+
+    def send():
+        return broker.enqueue(dramatiq.Message("later", "actor", (), {}, {}))
+
+    @dramatiq.actor(broker=broker, max_retries=0)
+    def parent():
+        with ThreadPoolExecutor(1) as pool:
+            sent.append(pool.submit(send).result())
+
+    monkeypatch.setattr(coterie.Queue, "put", put_after_outage)
+    put(broker.queue("default"), parent.message().encode())
+    with ThreadPoolExecutor(1) as web_server:
+        try:
+            assert running.wait(30)
+            with pytest.raises(ConnectionFailed):
+                web_server.submit(send).result(5)
+        finally:
+            is_over.set()
+    until(lambda: sent, "the actor's send")

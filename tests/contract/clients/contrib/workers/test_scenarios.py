@@ -103,47 +103,9 @@ def test_a_worker_that_stops_takes_nothing_more_and_returns_the_unstarted(site_o
     site.until(acked=1, leased=0, ready=10, failed=0)
 
 
-def occupy_the_only_thread(site, waiting):
-    """Give a worker a long job, and `waiting` others to prefetch."""
-    site.app.send("hold")
-    until(lambda: site.lines("started"), "the long job")
-    site.app.send("count", [(number,) for number in range(waiting)])
-    holds_for(1, lambda: not site.lines("done"))
-
-
-@scenario()
-def test_no_job_starts_while_its_queue_is_paused(site_on, cluster):
-    site = site_on(cluster, "lease=600", processes=1, threads=1, tasks=10)
-    with site.worker():
-        occupy_the_only_thread(site, waiting=5)
-        site.queue.pause()
-        site.touch("go")
-        site.until(acked=1, leased=0, ready=5, failed=0)
-        assert site.lines("done") == ["held"]
-        site.queue.resume()
-        site.until(acked=6, failed=0)
-    assert sorted(site.lines("done")) == ["0", "1", "2", "3", "4", "held"]
-
-
-@scenario()
-def test_a_stalled_worker_starts_no_job_whose_lease_has_ended(site_on, cluster):
-    site = site_on(cluster, "lease=2", processes=1, threads=1, tasks=10)
-    with site.worker() as worker:
-        occupy_the_only_thread(site, waiting=5)
-        os.killpg(worker.pid, signal.SIGSTOP)
-        site.until(leased=0)
-        while site.queue.qsize():  # as another worker would
-            site.queue.get(timeout=30).ack()
-        site.touch("go")
-        os.killpg(worker.pid, signal.SIGCONT)
-        site.app.send("count", [(9,)])
-        until(lambda: "9" in site.lines("done"), "a later job")
-    assert site.lines("done") == ["held", "9"]
-
-
 @scenario()
 def test_a_paused_queues_worker_starts_nothing_that_it_has_prefetched(site_on, cluster):
-    site = site_on(cluster, "lease=600", processes=1, threads=1)
+    site = site_on(cluster, "lease=600", processes=1, threads=1, tasks=10)
     site.app.send("hold")
     site.app.send("count", [(number,) for number in range(5)])
     with site.worker():
@@ -160,7 +122,7 @@ def test_a_paused_queues_worker_starts_nothing_that_it_has_prefetched(site_on, c
 
 @scenario()
 def test_a_worker_that_has_stalled_starts_no_job_that_another_has_taken(site_on, cluster):
-    site = site_on(cluster, "lease=2", processes=1, threads=1)
+    site = site_on(cluster, "lease=2", processes=1, threads=1, tasks=10)
     site.app.send("hold")
     site.app.send("count", [(number,) for number in range(3)])
     with site.worker() as worker:

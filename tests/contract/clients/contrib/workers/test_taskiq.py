@@ -380,3 +380,30 @@ def test_a_brokers_listeners_share_a_client(broker):
 
     descriptors = len(os.listdir("/dev/fd"))
     asyncio.run(main())
+
+
+def test_an_async_task_that_was_prefetched_does_not_start_in_a_pause(broker, queue):
+    ran = []
+
+    @broker.task("pause")
+    async def pause():
+        await eventually(lambda: queue.stats()["leased"] == 2, "the prefetch")
+        queue.pause()
+        await asyncio.sleep(0.2)  # Until then, a delivery shows that the queue runs.
+
+    @broker.task("note")
+    async def note():
+        ran.append("note")
+
+    async def main():
+        await pause.kiq()
+        await note.kiq()
+        async with working(broker, max_prefetch=1):
+            await eventually(lambda: queue.stats()["paused"], "the pause")
+            await eventually(lambda: not queue.stats()["leased"], "the release")
+            assert not ran
+            queue.resume()
+            await eventually(lambda: ran, "the task")
+
+    asyncio.run(main())
+    assert queue.stats()["failed"] == 0
