@@ -234,7 +234,7 @@ PUT_OPTIONS = ".5", "&ttl=6000", "&priority=1", "&group=g", "&headers=%7B%22a%22
 BIG = {"body": "", "delay": 999, "headers": {"h": VALUE}}
 CASES = {
     "POST /queue/{name}": of(
-        queue_case, "/queue/{}?delay=999", [""] * 500, b"y", PUT_OPTIONS, full=True
+        queue_case, "/queue/{}?batch=true&delay=999", [""] * 500, b"y", PUT_OPTIONS, full=True
     ),
     "POST /api/queue/put": of(
         queue_case,

@@ -27,6 +27,12 @@ def secure_cluster() -> Iterator[coterie.LocalCluster]:
         yield cluster
 
 
+@pytest.fixture(name="name")
+def path_name(name: str) -> str:
+    """A `name` without a slash, which an HTTP path takes as it is."""
+    return name.replace("/", "-")
+
+
 @pytest.fixture(name="tls")
 def certificate_files(tmp_path):
     if shutil.which("openssl") is None:

@@ -83,8 +83,9 @@ def open_session(url: str, ttl: float = 30.0) -> str:
     return str(reply.json["session"])
 
 
-def take(url: str, name: str, **body: object) -> Reply:
-    return http_request(url, "POST", f"/lock/{quote(name)}", body)
+def take(url: str, name: str, key: str = "", **body: object) -> Reply:
+    headers = {"Idempotency-Key": key} if key else None
+    return http_request(url, "POST", f"/lock/{quote(name)}", body, headers=headers)
 
 
 def release(url: str, name: str, session: str, token: int) -> Reply:

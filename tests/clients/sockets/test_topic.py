@@ -14,6 +14,7 @@ from coterie import TopicMessage
 from coterie.clients.core.topics.records import Subscriber
 from coterie.nodes.gateway import server, shared_topics, topics
 
+from support.fixtures import path_name  # noqa: F401
 from support.http_client import http_request
 from support.own_gateway import at_own_gateway
 from support.processes import until

@@ -12,6 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from coterie.nodes.gateway import acceptor, routing, server
 
+from support.fixtures import path_name  # noqa: F401
 from support.own_gateway import at_own_gateway
 
 ACCEPT = {"Accept": "text/event-stream"}

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from support.cycles import no_cycles
+from support.fixtures import path_name  # noqa: F401
 from support.http_client import connect, http_request, take, wait_for_waiters
 from support.own_gateway import at_own_gateway
 from support.ports import find_free

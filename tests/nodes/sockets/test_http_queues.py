@@ -13,7 +13,7 @@ from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request
 
-from support.fixtures import module_client  # noqa: F401
+from support.fixtures import module_client, path_name  # noqa: F401
 from support.http_client import Reply, http_request
 
 

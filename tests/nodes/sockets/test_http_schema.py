@@ -25,11 +25,6 @@ content_type_conformance.enabled = true
 response_headers_conformance.enabled = true
 response_schema_conformance.enabled = true
 unsupported_method.enabled = true
-
-# GET /queue/a/receive is valid: it names the queue "a/receive".
-[[operations]]
-include-path-regex = "^/queue/.+/"
-checks.unsupported_method.enabled = false
 """
 SHORT_WAITS = """
 import schemathesis

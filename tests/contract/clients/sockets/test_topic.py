@@ -16,6 +16,7 @@ import coterie
 from coterie import TopicMessage
 
 from support import processes
+from support.fixtures import path_name  # noqa: F401
 from support.http_client import http_request
 from support.processes import line, running, until, user_program
 

@@ -9,6 +9,7 @@ import pytest
 
 from support.browser import Browser
 from support.clusters import new_cluster
+from support.fixtures import path_name  # noqa: F401
 
 ACCEPT = {"Accept": "text/event-stream"}
 SCRIPT = """

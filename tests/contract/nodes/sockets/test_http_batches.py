@@ -80,11 +80,12 @@ def test_each_message_of_a_put_has_its_own_options(api, client, name):
 
 
 def test_a_plain_put_takes_headers(nodes, client, name):
-    def put(headers, body=b"\xff"):
-        path = f"/queue/{quote(name, safe='')}?headers={quote(json.dumps(headers))}"
+    def put(headers, body=b"\xff", more=""):
+        path = f"/queue/{quote(name, safe='')}?headers={quote(json.dumps(headers))}{more}"
         return http_request(nodes[0], "POST", path, body)
 
-    for reply, status in ((put({"a": 1}), 400), (put({"a": "x" * 2000}, [1] * 1000), 413)):
+    large = put({"a": "x" * 2000}, [1] * 1000, "&batch=true")
+    for reply, status in ((put({"a": 1}), 400), (large, 413)):
         assert reply.status == status and "headers" in reply.json["message"]
     assert put({"a": "b"}).status == 200
     assert [(m.body, m.headers) for m in client.queue(name).peek(9)] == [(b"\xff", {"a": "b"})]
@@ -246,8 +247,8 @@ def test_bad_input_names_its_field_and_changes_nothing(api, client, name):
 
 def test_a_name_may_end_like_any_of_these_routes(nodes, client):
     for word in ("configure", "put", "settle", "messages", "get", "set", "delete", "incr"):
-        assert http_request(nodes[0], "POST", f"/queue/ends/{word}", b"a").status == 200
-        assert http_request(nodes[0], "GET", f"/queue/ends/{word}").json["ready"] == 1
+        assert http_request(nodes[0], "POST", f"/queue/ends%2F{word}", b"a").status == 200
+        assert http_request(nodes[0], "GET", f"/queue/ends%2F{word}").json["ready"] == 1
         assert http_request(nodes[0], "PUT", f"/cache/ends/{word}", b"a").status == 201
         assert client.cache("ends").get(word) == b"a"
 

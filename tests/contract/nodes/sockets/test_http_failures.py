@@ -13,6 +13,9 @@ from support.processes import until
 
 pytestmark = pytest.mark.slow
 
+KEY = "one request"
+"""The Idempotency-Key with which a test repeats a lock request."""
+
 
 def health(url: str) -> Reply:
     return http_request(url, "GET", "/health")
@@ -42,7 +45,7 @@ def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster, n
     leader = whole.leader()
     second, third = (url for index, url in enumerate(whole.http) if index != leader)
     session = open_session(whole.http[leader])
-    taken = take(whole.http[leader], name, session=session).json
+    taken = take(whole.http[leader], name, KEY, session=session).json
     with ThreadPoolExecutor(2) as threads:
         requested = threads.submit(take, second, name, timeout=60)
         until(lambda: get_lock(third, name)["waiters"], "somebody waits")
@@ -50,7 +53,7 @@ def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster, n
         until(lambda: health(second).status == 200, "there is a leader again")
         assert http_request(second, "PUT", f"/session/{session}").status == 200
         assert get_lock(third, name)["token"] == taken["token"]
-        assert take(third, name, session=session).json == taken, "still its own"
+        assert take(third, name, KEY, session=session).json == taken, "still its own"
         assert release(third, name, session, taken["token"]).status == 200
         assert requested.result().json["token"] > taken["token"]
     whole.restart(leader)
@@ -92,8 +95,8 @@ def test_a_node_that_was_paused_answers_for_what_others_did(whole: coterie.Local
     follower, other = (leader + 1) % 3, whole.http[leader]
     session = open_session(whole.http[follower], ttl=60)
     whole.pause(follower)
-    taken = take(other, "meanwhile", session=session).json
+    taken = take(other, "meanwhile", KEY, session=session).json
     whole.resume(follower)
     until(lambda: health(whole.http[follower]).status == 200, "the node is back")
-    assert take(whole.http[follower], "meanwhile", session=session).json == taken
+    assert take(whole.http[follower], "meanwhile", KEY, session=session).json == taken
     assert release(whole.http[follower], "meanwhile", session, taken["token"]).status == 200

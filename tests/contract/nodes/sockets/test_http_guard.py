@@ -247,7 +247,10 @@ def test_a_node_connects_to_no_address_that_a_request_names(node):
         for line in (f"GET {url}live", f"CONNECT {address}"):
             raw(node, f"{line} HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
         headers = {"Host": address, "Referer": url, "Content-Location": url}
-        assert http_request(node, "POST", "/queue/urls", [url], headers=headers).status == 200
+        assert (
+            http_request(node, "POST", "/queue/urls?batch=true", [url], headers=headers).status
+            == 200
+        )
         listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             listener.accept()

@@ -85,16 +85,12 @@ def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], n
     assert http_request(nodes[1], "PUT", f"/session/{left}").status == 404
 
 
-def take_with_key(url: str, name: str, key: str, **body: object) -> Reply:
-    return http_request(url, "POST", f"/lock/{name}", body, headers={"Idempotency-Key": key})
-
-
 def test_requests_of_one_session_exclude_each_other(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:
     session = open_session(nodes[0])
-    token = take_with_key(nodes[0], name, "first", session=session).json["token"]
-    assert take_with_key(nodes[1], name, "second", session=session, timeout=0).error == "Timeout"
+    token = take(nodes[0], name, "first", session=session).json["token"]
+    assert take(nodes[1], name, "second", session=session, timeout=0).error == "Timeout"
     waiting = []
     for number in (1, 2):
         waiting.append(threads.submit(take, nodes[0], name, session=session))
@@ -117,10 +113,10 @@ def test_each_shared_request_of_a_session_needs_its_release(nodes: list[str], na
 
 def test_a_repeat_gets_the_same_grant(nodes: list[str], name: str) -> None:
     session = open_session(nodes[0])
-    first = take_with_key(nodes[0], name, "key", session=session).json
+    first = take(nodes[0], name, "key", session=session).json
     for url in nodes:
-        assert take_with_key(url, name, "key", session=session, timeout=1).json == first
-    other_mode = take_with_key(nodes[1], name, "key", session=session, shared=True)
+        assert take(url, name, "key", session=session, timeout=1).json == first
+    other_mode = take(nodes[1], name, "key", session=session, shared=True)
     assert other_mode.error == "SettingsDiffer"
     assert len(get_lock(nodes[2], name)["holders"]) == 1
     release(nodes[1], name, session, first["token"])
@@ -133,7 +129,7 @@ def test_a_wait_is_joined_from_other_nodes(
     holder, session = open_session(nodes[0]), open_session(nodes[0])
     held = take(nodes[0], name, session=holder).json
     requested = [
-        threads.submit(take_with_key, url, name, "key", session=session) for url in (*nodes, *nodes)
+        threads.submit(take, url, name, "key", session=session) for url in (*nodes, *nodes)
     ]
     wait_for_waiters(nodes[0], name)
     release(nodes[2], name, holder, held["token"])

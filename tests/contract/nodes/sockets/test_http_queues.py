@@ -12,9 +12,11 @@ import pytest
 
 import coterie
 
-from support.fixtures import module_client  # noqa: F401
+from support.fixtures import module_client, path_name  # noqa: F401
 from support.http_client import Reply, connect, http_request
 from support.processes import until
+
+BATCH = "?batch=true"
 
 
 def put(url: str, name: str, body: Any, query: str = "", **headers: str) -> Reply:
@@ -56,7 +58,7 @@ def test_binary_and_text_bodies_are_stored_unchanged(
     put(nodes[0], name, binary, Content_Type="application/octet-stream")
     put(nodes[0], name, b"", Content_Type="text/plain")
     put(nodes[0], name, b'{"a": 1}', Content_Type="application/json")
-    assert len(put(nodes[0], name, ["text", {"b": [2]}, 3, "\u00e9"]).json["ids"]) == 4
+    assert len(put(nodes[0], name, ["text", {"b": [2]}, 3, "\u00e9"], BATCH).json["ids"]) == 4
     queue = client.queue(name)
     expected = [binary, b"", b'{"a": 1}', b"text", b'{"b": [2]}', b"3", "\u00e9".encode()]
     assert [seen.body for seen in queue.peek(10)] == expected
@@ -159,14 +161,14 @@ def test_a_put_with_an_idempotency_key_is_stored_once(
     assert put(nodes[1], name, b"a", Idempotency_Key="k1").json == first.json
     assert put(nodes[1], name, b"a", Idempotency_Key="k2").json != first.json
     assert put(nodes[1], name, b"b", Idempotency_Key="k1").json != first.json, "another message"
-    many = put(nodes[0], name, ["x", "y"], Idempotency_Key="k3")
-    assert put(nodes[2], name, ["x", "y"], Idempotency_Key="k3").json == many.json
+    many = put(nodes[0], name, ["x", "y"], BATCH, Idempotency_Key="k3")
+    assert put(nodes[2], name, ["x", "y"], BATCH, Idempotency_Key="k3").json == many.json
     assert client.queue(name).qsize() == 5
     assert put(nodes[0], name, b"a", Idempotency_Key="x" * 256).status == 400
 
 
 def test_a_repeated_receive_and_ack_are_served_again(nodes: list[str], name: str) -> None:
-    put(nodes[0], name, ["a", "b"])
+    put(nodes[0], name, ["a", "b"], BATCH)
     path, key = f"/queue/{name}/receive", {"Idempotency-Key": "r1"}
     first = http_request(nodes[0], "POST", path, {}, headers=key)
     assert http_request(nodes[0], "POST", path, {}, headers=key).json == first.json
@@ -183,15 +185,15 @@ def test_queue_names_may_contain_slashes_and_route_keywords(
 ) -> None:
     for name, path in (
         ("a/receive", "a%2Freceive"),
-        ("b/7/ack", "b/7%2Fack"),
+        ("b/7/ack", "b%2F7%2Fack"),
         ("receive", "receive"),
-        ("c//d", "c//d"),
+        ("c//d", "c%2F%2Fd"),
         ("\u00e9t\u00e9", "%C3%A9t%C3%A9"),
     ):
         assert put(nodes[0], path, b"x").status == 200
         assert client.queue(name).get(timeout=10).body == b"x"
         assert http_request(nodes[0], "GET", f"/queue/{path}").json["name"] == name
-    for bad in ("..", "a/../b", "a%0Ab"):
+    for bad in ("..", "a%2F..%2Fb", "a%0Ab"):
         assert put(nodes[0], bad, b"x").status == 400
     for method in ("DELETE", "PUT"):
         reply = http_request(nodes[0], method, "/queue/a")
@@ -205,10 +207,10 @@ def test_size_length_and_batch_limits_are_enforced(
     assert put(nodes[0], name, body).status == 200
     assert client.queue(name).get().body == body
     assert put(nodes[0], name, body + b"x").error == "TooLarge"
-    assert put(nodes[0], name, ["x"] * 1_001).error == "TooLarge"
-    assert put(nodes[0], name, b"[1, 2", Content_Type="application/json").status == 400
-    assert put(nodes[0], name, []).json == {"ids": []}
-    small = client.queue(f"{name}/small", max_length=1)
+    assert put(nodes[0], name, ["x"] * 1_001, BATCH).error == "TooLarge"
+    assert put(nodes[0], name, b"[1, 2", BATCH, Content_Type="application/json").status == 400
+    assert put(nodes[0], name, [], BATCH).json == {"ids": []}
+    small = client.queue(f"{name}-small", max_length=1)
     small.put(b"a")
     full = put(nodes[0], small.name, b"b")
     assert full.status == 429 and full.error == "Full" and full.headers["retry-after"]

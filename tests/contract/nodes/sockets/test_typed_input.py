@@ -101,9 +101,9 @@ def test_a_near_miss_creates_no_queue(cluster, queue, rest):
 def test_queues_with_such_names_stay_reachable(cluster, queue):
     url, path = cluster.http[0], f"/queue/{queue.name}"
     assert http_request(url, "POST", path + "//receive", {}).status == 404
-    for rest in ("%2Fack", "/ack", "/rejected"):
-        assert http_request(url, "POST", path + rest, ["m"]).status == 200
-    assert http_request(url, "GET", path + "/ack").json["ready"] == 2
+    for rest in ("%2Fack", "%2Frejected"):
+        assert http_request(url, "POST", path + rest, b"m").status == 200
+        assert http_request(url, "GET", path + rest).json["ready"] == 1
 
 
 @pytest.mark.parametrize(
