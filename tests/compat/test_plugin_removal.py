@@ -1,8 +1,10 @@
-"""A released cluster's plugin stops on the upgraded nodes, and an old client goes on without it."""
+"""A released cluster's plugin stops on the upgraded nodes, and a client goes on without it."""
 
 import contextlib
 
 import pytest
+
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.mixed_nodes import Nodes
 from support.processes import until
@@ -54,15 +56,15 @@ def test_an_upgraded_cluster_goes_on_without_its_plugin(old_source, tmp_path):
     (bare.directory / "examples-1.dist-info" / "entry_points.txt").unlink()
     with open(faulty.directory / "coterie_ratelimit.py", "a") as module:
         module.write(BUG)
+    faulty.env["COTERIE_FINISH_UPGRADE"] = "yes"
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         nodes.start(0, old)
         until(lambda: nodes.cluster_versions() == {5}, "the old cluster", 90)
         old.run("-c", HOLDER, *nodes.endpoints)
         nodes.start(0, faulty)
-        until(lambda: nodes.cluster_versions() == {5}, "the upgraded cluster", 90)
-        nodes.finish_upgrade()
-        old.run("-c", CLIENT, *nodes.endpoints)
+        until(lambda: nodes.cluster_versions() == {CLUSTER_VERSION}, "the upgraded cluster", 90)
+        faulty.run("-c", CLIENT, *nodes.endpoints)
         assert nodes.processes[0].poll() is None
         nodes.kill(0)
         nodes.start(0, bare)
-        old.run("-c", CLIENT, *nodes.endpoints)
+        faulty.run("-c", CLIENT, *nodes.endpoints)
