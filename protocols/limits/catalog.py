@@ -33,7 +33,7 @@ class Largest(NamedTuple):
 
 
 class Use(msgspec.Struct, frozen=True):
-    """A limit on one node, as in its status. It carries its words, for tools of older releases.
+    """A limit on one node, as in its status. It carries its words, so a tool needs no table.
 
     `share` is 0 if the largest user is unknown, and `largest` is None if it is hidden.
     """

@@ -1,7 +1,7 @@
 """Shares a table of names among their prefixes.
 
 A table does not know who created a name, so a *prefix* stands for its user: `shop.` for
-`shop.orders/1234`. The reserve comes on top of a table's limit, which earlier releases could fill.
+`shop.orders/1234`. The reserve comes on top of a table's limit, which stored data may have filled.
 Its first half is also open to a large prefix, for a rare *series* such as `shop.worker@`. So the
 site that filled a table can still start the programs that empty it.
 

@@ -28,7 +28,7 @@ Node: TypeAlias = int | str | tuple[str, int]
 and all waits before it."""
 
 NOTHING = 0
-"""A placeholder node that lets a long scan pause. No owner has this id."""
+"""A dummy node that lets a long scan pause. No owner has this id."""
 
 STRIDE = 64
 """Most claims visited in one step."""

@@ -1,4 +1,4 @@
-"""Evens out the ring's placement (cluster version 3).
+"""Evens out the ring's placement.
 
 The ring bounds a node's load from above only: of nine nodes, one may get five replicas and another
 one. Here replicas move from the fullest nodes to the emptiest, and then each partition gets the

@@ -1,4 +1,4 @@
-"""Adjusts a placement so that each group survives the loss of a zone (cluster version 7).
+"""Adjusts a placement so that each group survives the loss of a zone.
 
 It starts from where the partitions are, which at first is the ring's placement, and changes little:
 

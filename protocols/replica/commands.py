@@ -85,7 +85,7 @@ class CommandCodec:
         self._results = {"": msgspec.msgpack.Decoder(Failure | Cancelled)}
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
         self._trim: dict[type[Any], Any] = {}
-        """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
+        """By type, how to omit the trailing fields of `versions.since` that have their defaults."""
         for plugin, messages in types_by_plugin.items():
             self._trim |= {m: m.__trimmed__ for m in messages if hasattr(m, "__trimmed__")}
             results: list[Any] = [m for m in messages if issubclass(m, Result)]
@@ -187,7 +187,7 @@ class CommandCodec:
             operations = [trim[type(o)](o) if type(o) in trim else o for o in command.operations]
             command = msgspec.structs.replace(command, operations=operations)
         row = msgspec.structs.astuple(command)
-        return row if command.keys else row[:-1]  # as before cluster version 7
+        return row if command.keys else row[:-1]  # A row omits empty `keys`.
 
     def decode(self, payload: bytes) -> list[Command]:
         return [

@@ -47,7 +47,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     configuration_index: int
     configuration: bytes
     clock_mark: ClockMark | None = None
-    """Not a section: an older release would report that as damage, and not as a newer version."""
+    """Not a section: a reader takes an unknown section for damage, and not for a newer version."""
     fingerprints: tuple[tuple[str, bytes], ...] = ()
     """Of the plugins' code (`plugin_hosting/checksums.py`). No section, for the same reason."""
 
@@ -86,7 +86,7 @@ def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
         return packed
 
     fields = msgspec.structs.astuple(header)
-    while fields[-1] in (None, ()):  # Without these, the bytes are those of earlier releases.
+    while fields[-1] in (None, ()):  # The header ends with its last field that is in use.
         fields = fields[:-1]
     yield item(HEADER, msgspec.msgpack.encode(fields))
     for section, chunks in sections:

@@ -6,7 +6,7 @@ Partition 1 decides a cache's settings for all partitions; see `settings_coordin
 |---|---|---|
 | None | An abort, or `DropSettings` | Durable, with no limit |
 | Prepared | `PrepareSettings` | It has no keys here, and takes no write until the decision |
-| Stored | `Configure`, as in cluster version 2 | In force here, but other partitions may differ |
+| Stored | A `Configure` in the log | In force here, but other partitions may differ |
 | Final | `DecideSettings` | The same in every partition |
 | Deleting | `DeleteSettings`, in partition 1 | In force here until all others have dropped them |
 | Reopened | A restore | It was final, but the other partitions may be from an earlier time |

@@ -1,6 +1,6 @@
 """The ready messages of one queue that leases have passed over, because their block is unreadable.
 
-This is replicated state (cluster version 4). A batch leaves `Fresh` whole, so a missing backlog
+This is replicated state. A batch leaves `Fresh` whole, so a missing backlog
 takes no more memory than an intact one. A record stays in `waiting` and loses only its rank, so
 its ttl runs on and the rest of its group stays behind it.
 """

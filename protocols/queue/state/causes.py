@@ -1,4 +1,4 @@
-"""Why the last delivery of a message failed (cluster version 6).
+"""Why the last delivery of a message failed.
 
 Causes are kept beside the records, so a message that never failed pays nothing. `live` and `dead`
 are replicated state, including their order and the wording of a type.

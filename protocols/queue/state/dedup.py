@@ -31,7 +31,7 @@ def put_digest(queue: str, digest: bytes) -> bytes:
 
 
 def find_recorded(keyed: KeyedResults, moment: Moment, put: Put) -> Stored | None:
-    """A gateway that has not yet heard of cluster version 7 repeats a put with derived ids."""
+    """The result of a put with derived ids, if its idempotency key has a record."""
     matches = (_DERIVED_ID.fullmatch(row.dedup_id) for row in put.rows if row.dedup_id)
     if "queue" not in keyed.tables or not (derived := next(filter(None, matches), None)):
         return None
@@ -47,7 +47,7 @@ def find_recorded(keyed: KeyedResults, moment: Moment, put: Put) -> Stored | Non
 
 
 def with_derived_ids(rows: Sequence[Row], digest: bytes) -> tuple[Row, ...]:
-    """Before cluster version 7, an idempotency key gives a `dedup_id` to each row without one."""
+    """Give each row without a `dedup_id` one from the idempotency key, as old entries have it."""
     return tuple(
         replace(row, dedup_id=row.dedup_id or _derived_id(digest, index))
         for index, row in enumerate(rows)
@@ -78,7 +78,7 @@ class DedupWindow:
         return entry if entry is not None and time_us < entry.at_us + window_us else None
 
     def as_first_sent(self, rows: tuple[Row, ...], digest: bytes) -> tuple[Row, ...]:
-        """Give a put its derived ids again, if it repeats one from before cluster version 7."""
+        """Give a put its derived ids again, if it repeats one that was stored with them."""
         last = max((index for index, row in enumerate(rows) if not row.dedup_id), default=0)
         return with_derived_ids(rows, digest) if _derived_id(digest, last) in self._latest else rows
 

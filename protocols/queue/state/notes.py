@@ -1,4 +1,4 @@
-"""Lets the long texts of dead letters go to disk (cluster version 7).
+"""Lets the long texts of dead letters go to disk.
 
 A traceback would take most of a dead letter's memory, and of every snapshot. So it moves to a
 *note*: a second record, whose body is the text. A note is sealed, packed, read and repaired like a

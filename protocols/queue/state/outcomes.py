@@ -13,8 +13,7 @@ from msgspec.structs import replace
 
 from ...migration import rules
 from ...plugin import Moment
-from ..messages import OUTCOME_UNKNOWN, Row
-from .records import SealedRow
+from ..messages import OUTCOME_UNKNOWN
 
 RECENT_US = 300_000_000
 """How long a failure or a loss is recent."""
@@ -25,14 +24,11 @@ FAILING_EXCESS = 3
 EXCESS_MAX = 20
 """Bounds the acks that a recovery takes."""
 
-KOMBU_MARK, KOMBU_TAIL_BYTES = b'"body_encoding": "base64", "delivery_tag": ', 256
-"""Near the end of each Celery message. Workers up to 0.5 give no `OUTCOME_UNKNOWN`."""
-
 
 class Failures(msgspec.Struct, array_like=True, gc=False):
     """As of the last failure, so that an ack has nothing to update.
 
-    Snapshots of cluster version 6 hold every field, so `add` must not change for that version.
+    Snapshots without `rules.ONLY_FAILURE_COUNTS` hold every field, so `add` must not change there.
     """
 
     count: int = 0
@@ -107,12 +103,9 @@ class Outcomes:
         if lost:
             self._knows_losses_at_us = math.inf  # The next ack tells the time.
 
-    def on_ack(self, time_us: int, reason: str, row: Row) -> None:
+    def on_ack(self, time_us: int, reason: str) -> None:
         self._knows_losses_at_us = min(self._knows_losses_at_us, time_us + RECENT_US)
-        if reason == OUTCOME_UNKNOWN or KOMBU_MARK in row.body[-KOMBU_TAIL_BYTES:]:
-            self.are_unknown = True
-        elif type(row) is not SealedRow:  # whose body is on disk
-            self.are_unknown = False
+        self.are_unknown = reason == OUTCOME_UNKNOWN
 
     def recent(self, losses: RecentCount, time_us: int) -> int | None:
         count = losses.at(time_us)

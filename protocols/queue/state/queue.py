@@ -1,13 +1,13 @@
 """The rules of one queue: put, lease, settle, expire, redrive and purge.
 
-Puts. A refused row is not stored, and from cluster version 3 drops nothing. Messages dropped to
-make room are counted; one put drops a bounded number and is retried if that was not enough.
+Puts. A refused row is not stored, and drops nothing. Messages dropped to make room are counted;
+one put drops a bounded number and is retried if that was not enough.
 
 Leases. A settlement with the wrong token is STALE and changes nothing. An expired lease stays valid
 until the message is leased again; a settled one does not. A delivery counts once it has begun, and
 a message is dead-lettered as soon as `max_deliveries` have failed.
 
-Suspects (cluster version 3). A message that kills its consumer takes that consumer's other leases
+Suspects. A message that kills its consumer takes that consumer's other leases
 with it. So a message becomes a suspect when a delivery after its first, or its last but one,
 expires. A client holds one suspect of a queue at a time, which separates them before their last
 delivery. From its third delivery on, a suspect first waits for a while and then goes behind the
@@ -484,7 +484,7 @@ class Queue:
                 store.take_leased(record)
                 acked.append(record)
                 if len(acked) == 1:  # The others are from the same worker.
-                    self.outcomes.on_ack(time_us, row.reason, record.row)
+                    self.outcomes.on_ack(time_us, row.reason)
                 self.acked += 1
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
@@ -509,7 +509,7 @@ class Queue:
             if leases is not None and verb == ACK:
                 leases.take()
                 if not acked:
-                    self.outcomes.on_ack(moment.real_time_us, run[0].reason, leases.records[0].row)
+                    self.outcomes.on_ack(moment.real_time_us, run[0].reason)
                 acked += leases.records
                 self.acked += len(run)
             elif leases is not None and verb == BEGIN and leases.are_undelivered():
@@ -586,7 +586,7 @@ class Queue:
         (take if lives else store.take_dead)(record)
         self._keep_cause(moment, row, worker)
         if verb == ACK:
-            self.outcomes.on_ack(moment.real_time_us, row.reason, record.row)
+            self.outcomes.on_ack(moment.real_time_us, row.reason)
             self._drop_acked([record])
             self.acked += 1
         elif verb == NACK:

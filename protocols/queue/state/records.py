@@ -20,7 +20,7 @@ LEASED_MAX = 100_000
 """Messages of a queue leased at once; more wait until some of them are settled."""
 
 DEAD_MAX = 100_000
-"""Dead letters that a queue keeps even without room. Before cluster version 8, it keeps no more."""
+"""Dead letters that a queue keeps even without room."""
 
 DEDUP_MAX = 100_000
 """`dedup_id`s kept per queue. Beyond that the oldest are evicted early."""
@@ -82,9 +82,9 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
     `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
-    time), or when it became a dead letter (real time; 0 before cluster version 4). `reason` says
-    why it was dead-lettered, or else is `SUSPECT`, `SPARED` or empty. From cluster version 6, a
-    ready record keeps the `due_us` of the delay that it has just left.
+    time), or when it became a dead letter (real time; 0 in old data). `reason` says why it was
+    dead-lettered, or else is `SUSPECT`, `SPARED` or empty. A ready record keeps the `due_us` of the
+    delay that it has just left.
     """
 
     id: int

@@ -84,40 +84,40 @@ class SealedRecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
 
 class RetentionPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """Only for a queue that has a retention, which needs cluster version 4."""
+    """Only for a queue that has a retention."""
 
     dead_retention_us: int
 
 
 class UnreadablePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Precedes the queues (cluster version 4)."""
+    """Precedes the queues."""
 
     file: int
     blocks: tuple[int, ...]
 
 
 class AsidePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """An `AsideBlock`. It follows the queue's records (cluster version 4)."""
+    """An `AsideBlock`. It follows the queue's records."""
 
     batches: list[tuple[int, SealedBatch]]
     ids: list[int]
 
 
 class CausePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Follows the queue's records (cluster version 6)."""
+    """Follows the queue's records."""
 
     id: int
     cause: Cause
 
 
 class OutcomesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Only for a queue that has counted a failure (cluster version 6)."""
+    """Only for a queue that has counted a failure."""
 
     failures: Failures
 
 
 class StartPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """An item of `MessageStore.running` (cluster version 6)."""
+    """An item of `MessageStore.running`."""
 
     id: int
     at_us: int

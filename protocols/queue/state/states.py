@@ -33,7 +33,7 @@ TRANSITIONS = (
         [READY],
         "lease",
         [LEASED, PREFETCHED],
-        "LEASED for a `Take`, reserved room or an older client",
+        "LEASED for a `Take`, reserved room or credit with `begun`",
     ),
     Transition([PREFETCHED, READY], "begin", [LEASED], _LATE),
     Transition([PREFETCHED], "recall", [READY], "The leader takes it back from the buffer"),

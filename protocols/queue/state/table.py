@@ -606,7 +606,7 @@ def peeked(
 
 
 def _full_reason(dead: Record, failure: FailureRow | None) -> str:
-    """Add what the last nack said. Older clients show only this."""
+    """Add what the last nack said."""
     if failure is None or failure.type in (EXPIRED, REJECTION):
         return dead.reason
     kind = "" if failure.type == REFUSED else failure.type
