@@ -83,6 +83,10 @@ REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
 ID_MAX = 2**63 - 1
 OTHER_CAUSES = "other"
+NOT_A_CAUSE = (
+    "'other' only counts the rarer causes. They get their own counts once the commoner ones are "
+    "gone; or list the dead letters page by page, and pass their ids"
+)
 
 P = ParamSpec("P")
 Q = TypeVar("Q", "Queue", "AsyncQueue")
@@ -125,6 +129,8 @@ def _check_cause(cause: str, ids: list[str] | None) -> None:
         raise TypeError(f"a cause must be a string, not {cause!r:.100}; see dead_causes()")
     if not 0 < len(cause) <= NAME_MAX:
         raise ValueError(f"{cause!r:.100} is not a cause; pass a key of dead_causes()")
+    if cause == OTHER_CAUSES:
+        raise ValueError(NOT_A_CAUSE)
 
 
 def _put_error(name: str, settings: QueueSettings | None, result: object) -> BaseException:
@@ -452,8 +458,7 @@ class AsyncQueue(Named):
         """Requeue the dead letters with these ids, or with this `cause`, or else all of them, and
         return their count.
 
-        Their delivery counts start again. A cause is a key of `dead_causes()`, and needs cluster
-        version 9. "other" means all but the 20 causes that are commonest now.
+        Their delivery counts start again. A cause is a key of `dead_causes()`, but not "other".
         """
         if cause is not None:
             _check_cause(cause, ids)
@@ -475,9 +480,6 @@ class AsyncQueue(Named):
     async def _resolve_by_cause(self, cause: str, discard: bool) -> int:
         """Pass over the dead letters once, so that one that dies again is not taken twice."""
         step = ResolveByCause(self.name, (cause,), discard=discard)
-        if cause == OTHER_CAUSES:
-            named = tuple(one for one in await self.dead_causes() if one != OTHER_CAUSES)
-            step = replace(step, causes=named, inverted=True)
         count = 0
         while True:
             counted: Counted = await self._request(step, Counted, NOTHING)

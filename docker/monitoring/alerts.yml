@@ -118,7 +118,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.queue }} drops messages or dead letters for room. Run `coterie queue why` on it."
+          summary: "{{ $labels.queue }} drops messages for room. Run `coterie queue why` on it."
 
       - alert: CoterieQueueFull
         expr: max by (job, queue) (avg_over_time(coterie_queues_full[3m])) > 0.5

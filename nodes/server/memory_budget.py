@@ -183,13 +183,9 @@ class MemoryBudget:
             promised=given + reserve_of(given),
             incoming=incoming,
         )
-        if queues and not self._node.has_queue_memory:
-            room = limits.caches - (caches_use - evictable)
-            crowds_caches = not given and room < reserve_of(limits.caches) // 2
-            if (queues.memory_bytes, queues.crowds_caches) != (limits.queues, crowds_caches):
-                queues.set_memory(limits.queues, overdraft_max=least_limit(self.available))
-                queues.crowds_caches = crowds_caches
-                self._wake(QueuePlugin.name)
+        if queues and not self._node.has_queue_memory and queues.memory_bytes != limits.queues:
+            queues.set_memory(limits.queues, overdraft_max=least_limit(self.available))
+            self._wake(QueuePlugin.name)
         if caches and not given and caches.default_limit != limits.caches:
             caches.default_limit = limits.caches
             self._wake(MesiPlugin.name)

@@ -62,7 +62,7 @@ CHECKSUMS = 7
 PLUGIN_JOURNALS = 8
 """A third-party plugin is saved, compared and resynced alone; see `plugin_hosting/journal.py`."""
 KEPT_DEAD_LETTERS = 8
-"""Only a leader's entry drops dead letters for lack of room; see `queue/dead_letters.py`."""
+"""A queue no longer drops its oldest dead letters beyond `DEAD_MAX`."""
 PUT_VARIANTS = 8
 """Puts with one idempotency key and different options are different requests."""
 

@@ -71,10 +71,12 @@ def test_each_name_of_dead_causes_selects_what_it_counts(cluster, client, name):
     bury(cluster, name, [f"cause {n}" for n in range(25) for _ in range(n + 1)])
     queue = client.queue(name)
     causes = queue.dead_causes()
-    assert queue.redrive(cause="other") == causes.pop("other") == 15
-    assert queue.discard(cause="other") == 0
+    assert causes.pop("other") == 15
+    for resolve in (queue.redrive, queue.discard):
+        with pytest.raises(ValueError, match="pass their ids"):
+            resolve(cause="other")
     assert {cause: queue.discard(cause=cause) for cause in causes} == causes
-    assert queue.dead_letters() == []
+    assert queue.dead_causes() == {f"rejected: cause {n}": n + 1 for n in range(5)}
 
 
 def test_the_async_client_does_the_same(cluster, name):
@@ -88,7 +90,7 @@ def test_the_async_client_does_the_same(cluster, name):
             assert await queue.discard(cause="rejected: b") == 1
             missing = client.queue(f"{name}-missing")
             assert await missing.dead_letters(after=ids[0]) == []
-            assert await missing.redrive(cause="a") == await missing.discard(cause="other") == 0
+            assert await missing.redrive(cause="a") == await missing.discard(cause="b") == 0
 
     asyncio.run(use())
 
@@ -133,6 +135,7 @@ def test_http_selects_by_cause_once_for_a_key(cluster, client, name, verb):
     ids = bury(cluster, name, ["a", "b", "a"])
     for bad in ({"cause": ""}, {"cause": "é" * 300}, {"cause": "rejected: a", "id": ids[0]}):
         assert call(cluster, f"POST {verb}", name=name, **bad)[0] == 400
+    assert call(cluster, f"POST {verb}", name=name, cause="other")[0] == 400
     assert call(cluster, "POST discard", name=name)[0] == 400
     queue = client.queue(name)
     for later in (0, 1):
@@ -157,6 +160,7 @@ def test_the_commands_continue_and_select(cluster, client, name):
     assert [letter["id"] for letter in listed] == ids[2:]
     assert run("peek", "--after", ids[1]) == run("discard") == (64, "")
     assert run("redrive", "--cause", "") == run("discard", ids[0], "--cause", "x") == (64, "")
+    assert run("discard", "--cause", "other") == (64, "")
     assert run("redrive", "--cause", "rejected: a") == (0, "2\n")
     assert run("discard", "--cause", "rejected: b") == (0, "1\n")
     assert run("discard", "--cause", "rejected: b") == (1, "0\n")

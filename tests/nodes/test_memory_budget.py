@@ -111,13 +111,11 @@ def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     cache.memory.measure_durable = int
     budget = MemoryBudget(NodeConfiguration.from_options({}), [queue, cache], str)
     pool = budget.update(members=1).queues
-    assert not queue.quotas.nearly_full(1)
     cache.memory.measure_durable = lambda: pool - 40 * MIB
     budget.on_turn(1.0, log_writes=0)
     assert queue.quotas.memory_bytes == pool, "an idle node measures nothing"
     budget.on_turn(1.0, log_writes=1)
     assert (queue.quotas.memory_bytes, queue.quotas.resident_bytes) == (40 * MIB, 10 * MIB)
-    assert queue.quotas.nearly_full(1), "dead letters make room for caches too"
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from coterie.bench.verification.simulation.mix import LONG_LEASE_US
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import KINDS, Simulation
 from coterie.bench.verification.simulation.workloads import queues
-from coterie.protocols.queue.dead_letters import DropSettings
 
 pytestmark = pytest.mark.slow
 
@@ -65,10 +64,11 @@ def test_prefetched_jobs_survive_a_long_outage() -> None:
     assert any(outages)
 
 
-def test_dead_letters_make_room_and_no_other_message_does() -> None:
-    for _, sim in zip(range(6), runs(1), strict=False):
-        sim.scenario.drops = sim.checkers.queues.drops = DropSettings(kept=1)
+@pytest.mark.parametrize("path", ["full_of_dead_letters", "outranked_setting"])
+def test_the_rules_of_dead_letters_and_settings_hold_under_faults(path: str) -> None:
+    for _, sim in zip(range(20), runs(1), strict=False):
+        sim.scenario.squeezes = True
         sim.run()
-        if "dead_letter_dropped" in sim.checkers.reached:
+        if path in sim.checkers.reached:
             return
     pytest.fail("nothing was tested")

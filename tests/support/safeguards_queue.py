@@ -11,7 +11,7 @@ from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin
 from coterie.protocols.queue.messages import DONE
-from coterie.protocols.queue.quotas import MEMORY, Quotas
+from coterie.protocols.queue.quotas import Quotas
 from coterie.protocols.queue.state import snapshot
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.table import QueueTable
@@ -135,17 +135,16 @@ def bodies_follow_the_snapshot(patch: Patch) -> None:
     patch.setattr(Bodies, "_find_missing", lambda *_: None)
 
 
-_DROPS = "protocols/queue/test_dead_letter_drops.py"
+_FULL = "protocols/queue/test_dead_letter_space.py"
 
 
-@safeguard(test=f"{_DROPS}::test_the_warning_alone_drops_nothing")
-def dead_letters_stay_while_there_is_room(patch: Patch) -> None:
-    """A leader drops dead letters without pressure."""
-    patch.setattr(Quotas, "nearly_full", lambda self, group: [MEMORY])
+@safeguard(test=f"{_FULL}::test_a_queue_that_is_full_of_them_refuses_only_its_own_puts")
+def dead_letters_leave_room_to_other_queues(patch: Patch) -> None:
+    """A queue that is full of dead letters takes the memory that is kept for plain messages."""
+    patch.setattr(Quotas, "_is_full_of_dead_letters", lambda *_: False)
 
 
-@safeguard(test=f"{_DROPS}::test_a_late_entry_leaves_the_latest_dead_letters")
-def the_latest_dead_letters_are_kept(patch: Patch) -> None:
-    """An entry drops its whole count, even if a redrive came first."""
-    drop = Queue.drop_dead_letters
-    patch.setattr(Queue, "drop_dead_letters", lambda self, at, count, _: drop(self, at, count, 0))
+@safeguard(test=f"{_FULL}::test_a_failing_backlog_waits_on_disk_until_they_are_purged")
+def a_failing_backlog_stays_on_disk(patch: Patch) -> None:
+    """A backlog turns into dead letters until the node has no memory left."""
+    patch.setattr(Quotas, "holds_back", lambda *_: False)

@@ -67,7 +67,8 @@ PATHS = {
     "suspect": "a message whose leases kept expiring was set apart",
     "sealed_body": "a leader read message bodies from its disk",
     "packed_record": "a node had packed the records of waiting or dead messages",
-    "dead_letter_dropped": "a dead letter made room for a node that was short of it",
+    "full_of_dead_letters": "a queue refused a put because its dead letters filled a node",
+    "outranked_setting": "a configured setting outranked the one that a program passed",
     "sealed_note": "a dead letter's reason had gone to disk",
     "body_compaction": "a sparse body file was rewritten",
     "body_repair": "a node copied a body file from its peers",
@@ -165,8 +166,6 @@ class NodePaths:
                     yield "redelivery"
                 if queue.store.dead:
                     yield "dead_letter"
-                if queue.dropped:
-                    yield "dead_letter_dropped"
                 if queue.store.suspects or queue.store.suspects_held:
                     yield "suspect"
                 store = queue.store

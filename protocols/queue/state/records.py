@@ -20,7 +20,7 @@ LEASED_MAX = 100_000
 """Messages of a queue leased at once; more wait until some of them are settled."""
 
 DEAD_MAX = 100_000
-"""Dead letters that a queue keeps even without room."""
+"""The dead letters that a queue keeps in a log without `rules.KEPT_DEAD_LETTERS`."""
 
 DEDUP_MAX = 100_000
 """`dedup_id`s kept per queue. Beyond that the oldest are evicted early."""

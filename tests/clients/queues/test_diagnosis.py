@@ -95,8 +95,3 @@ def test_a_batch_that_a_worker_holds_may_be_waiting():
 def test_no_other_cause_hides_a_loss(fields):
     found = diagnose(replace(EMPTY, **fields, recently_expired=197, recently_dropped=3))
     assert "197 messages recently expired" in found.sentence and "dropped 3" in found.sentence
-
-
-def test_dropped_dead_letters_are_not_blamed_on_puts():
-    found = diagnose(replace(EMPTY, dead=100_000, recently_dropped=3))
-    assert "dropped 3 dead letters" in found.sentence

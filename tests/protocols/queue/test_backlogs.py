@@ -9,6 +9,7 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.space import REPORT_TTL_S, SURVEY_S
 from coterie.protocols.plugin import Failure
+from coterie.protocols.queue import quotas
 from coterie.protocols.queue.delivery import dispatcher
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
@@ -207,7 +208,7 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
 def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
     monkeypatch: pytest.MonkeyPatch, last: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(dispatcher, "RETRYING_MAX", 10)
+    monkeypatch.setattr(quotas, "RETRYING_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     env.put(b"y", **last)
@@ -252,7 +253,7 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_even_behind_its_backlo
 
 
 def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher, "RETRYING_MAX", 10)
+    monkeypatch.setattr(quotas, "RETRYING_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     queue = env.table.queues["q"]

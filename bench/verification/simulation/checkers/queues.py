@@ -8,7 +8,6 @@ from typing import Any
 from .....nodes.engine.engine import Engine
 from .....protocols.common.scopes import scoped
 from .....protocols.placement.ring import partition_of
-from .....protocols.queue.dead_letters import DropSettings
 from .....protocols.queue.messages import LostFile, QueueSettings
 from .....protocols.queue.state.queue import Queue
 from .....protocols.queue.state.records import Record as Message
@@ -67,8 +66,6 @@ class QueueChecker(Checker):
         """Whether a client's consumer is taking a break with messages in its prefetch buffer."""
         self.bodies = 0
         self.has_mislaid_file = False
-        self.drops: DropSettings | None = None
-        self.had_pressure = False
         self.discarding: set[str] = set()
         """The queues whose dead letters an operator may have discarded."""
         self._listed_as_lost: dict[tuple[str, int], int] = {}
@@ -102,28 +99,6 @@ class QueueChecker(Checker):
         if name in self.discarding:
             removed += [n for n in notes if n.action == "reject" and n.outcome != "refused"]
         return [n.arguments["body"] for n in removed if n.arguments["body"] not in acked]
-
-    def _dropped(self, queue: Queue, present: list[Value]) -> list[Value]:
-        """The missing bodies, if the queue has counted that many dead letters as dropped."""
-        name, notes = queue.name, self.log.of(queue.name)
-        if not queue.dropped:
-            return []
-        if self.drops is None or not self.had_pressure:
-            raise Violation(f"{name} dropped {queue.dropped} dead letters while it had room")
-
-        def bodies(action: str) -> set[Value]:
-            found = (n for n in notes if n.action == action and n.outcome != "refused")
-            return {n.arguments["body"] for n in found}
-
-        puts = [n.arguments["body"] for n in notes if n.action == "put" and n.outcome == "done"]
-        explained = bodies("ack").union(present)
-        missing = [body for body in puts if body not in explained]
-        # With few deliveries, a message can die unseen, and a late ack can remove it.
-        if queue.settings.max_deliveries >= QueueSettings().max_deliveries:
-            if name not in self.discarding and len(queue.store.dead) < self.drops.kept:
-                raise Violation(f"{name} kept fewer than {self.drops.kept} dead letters")
-            missing = list(filter(bodies("reject").__contains__, missing))
-        return missing if len(missing) <= queue.dropped else []
 
     def left(self) -> list[str]:
         """The queues that hold anything but dead letters and the long jobs of crashed workers."""
@@ -197,7 +172,8 @@ class QueueChecker(Checker):
             end = self.log.begin("the end", name, "remaining")
             remaining += self._excused(name)
             for queue in self.current(name)[:1]:
-                remaining += self._dropped(queue, remaining)
+                if queue.dropped:
+                    raise Violation(f"{name} dropped {queue.dropped} dead letters")
             self.log.done(end, remaining)
             verdict = check_queue(self.log.of(name))
             for violation in verdict.violations:

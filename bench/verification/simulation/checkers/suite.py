@@ -60,7 +60,6 @@ class Checkers:
         """Each memoized record's revision, and the highest whose `invalidate` has returned."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
-        self.queues.drops, self.queues.had_pressure = scenario.drops, bool(scenario.small_disks)
         self.topics = TopicChecker()
 
     def begin_strict(self) -> None:

@@ -16,7 +16,6 @@ async def squeeze(process: Process) -> None:
         if process.finishing:
             return
         node = source.choice(list(checker.nodes.values()))
-        checker.had_pressure = True
         _set_limit(node, source.choice((1, 3_000)))
         scheduler.at(scheduler.now + source.random() * LASTS_MAX_S, _set_limit, node, MEMORY_BYTES)
 

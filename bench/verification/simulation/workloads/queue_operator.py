@@ -6,7 +6,8 @@ Sometimes it has been given up by then.
 
 from __future__ import annotations
 
-from .....clients.queues.queue import AsyncQueue
+from .....clients.queues.queue import OTHER_CAUSES, AsyncQueue
+from .....nodes.gateway.queue_settings import replace_settings
 from .....nodes.storage.bodies import file_name
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
@@ -75,14 +76,16 @@ class QueueOperator:
             return
         self._checker.discarding.add(queue.name)
         if self._process.chance(0.25):
-            cause = self._random.choice([*await queue.dead_causes(), "other"])
-            await queue.discard(cause=cause)
+            if causes := [one for one in await queue.dead_causes() if one != OTHER_CAUSES]:
+                await queue.discard(cause=self._random.choice(causes))
         elif self._process.chance(0.33):
             await queue.discard([message.id for message in await queue.dead_letters()][::2])
         elif self._process.chance(0.5):
             await queue.purge(dead=True)
         else:
-            await queue.configure(dead_retention=self._random.choice((None, 1e-6, 1.0)))
+            given = {"dead_retention": self._random.choice((None, 1e-6, 1.0))}
+            is_current = self._process.chance(0.5)
+            await (queue.configure(**given) if is_current else replace_settings(queue, given))
 
     async def _mislay_file(self, queue: AsyncQueue) -> None:
         name = queue.name

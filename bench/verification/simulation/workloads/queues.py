@@ -14,6 +14,7 @@ from typing import Any
 
 from .....clients.core.queues.plugin import QueueClientPlugin
 from .....clients.core.queues.records import StartRequest
+from .....clients.errors import Full
 from .....clients.queues.consumer import AsyncMessages
 from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
@@ -21,6 +22,7 @@ from .jobs import Jobs
 from .memory_pressure import squeeze
 from .process import Process
 from .queue_operator import QueueOperator
+from .queue_settings import SettingsUser
 from .selector import SelectingWorker
 
 BACKLOG, FAST_S, FAST_BATCH = 80, 0.002, 4
@@ -68,8 +70,10 @@ class QueueUser:
             process.repeat(lambda: self._any().consume(), cancels=0.0)
         if scenario.stream("queue operators").random() < 0.5 and not scenario.options.strict:
             process.spawn(QueueOperator(process, [one.queue for one in self._jobs.values()]).run())
+        if scenario.stream("queue settings").random() < 0.5 and not scenario.options.strict:
+            process.repeat(SettingsUser(process).step, pace_s=0.3)
         # A backlog that fills small disks brings its own pressure, and expects no other refusal.
-        if scenario.drops and not scenario.small_disks:
+        if scenario.squeezes and not scenario.small_disks:
             process.spawn(squeeze(process))
 
     def _any(self) -> Jobs:
@@ -108,6 +112,10 @@ class QueueUser:
         self._checker.puts_in_flight[process] += 1
         try:
             await jobs.recorded.put(bodies, **options)
+        except Full as error:
+            if f"{jobs.queue.name!r} holds" in str(error) and "dead letters" in str(error):
+                process.reach("full_of_dead_letters")
+            raise
         finally:
             self._checker.puts_in_flight[process] -= 1
 
