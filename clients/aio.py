@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar, cast
@@ -176,6 +176,7 @@ class AsyncClient:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
+        defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
     ) -> AsyncQueue:
         """Return a durable queue. See `Client.queue` for the settings."""

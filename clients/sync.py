@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from .aio import AsyncClient
 from .arguments import Duration
@@ -225,6 +225,7 @@ class Client:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
+        defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
     ) -> Queue:
         """Return a durable queue.
@@ -240,6 +241,8 @@ class Client:
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
             dead_retention: Seconds after which a dead letter is deleted.
+            defaults: A library's own defaults, by setting. Each applies only while no program has
+                passed that setting.
             codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.
         """
         return Queue(self._channel, name, codec=codec)

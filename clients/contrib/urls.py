@@ -81,6 +81,7 @@ def _refuse_slips(path: str) -> None:
 
 
 LEASE_S = 10
+QUEUE_DEFAULTS = {"visibility": LEASE_S}
 
 
 class WorkerUrl(NamedTuple):

@@ -71,6 +71,7 @@ from .requests import (
     check_deliverable,
     check_one_body,
     field_of,
+    library_declaration,
     make_receiver,
     make_row,
     make_rows,
@@ -99,7 +100,11 @@ def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
     @wraps(open_queue)
     def opened(*args: P.args, **kwargs: P.kwargs) -> Q:
         queue = open_queue(*args, **kwargs)
-        if given := {name: value for name, value in kwargs.items() if name in FIELDS}:
+        given = {name: value for name, value in kwargs.items() if name in FIELDS}
+        defaults: Any = kwargs.get("defaults")
+        if defaults is not None:
+            queue._use_settings(library_declaration(given, defaults))
+        elif given:
             queue._use_settings(Declaration(settings_of(given)))
         return queue
 
@@ -361,7 +366,8 @@ class AsyncQueue(Named):
         return long or (bool(settings.max_bytes) and status.bytes >= settings.max_bytes)
 
     async def configure(self, /, *, reset: Iterable[str] = (), **settings: Any) -> None:
-        """Change the given settings for all clients. See `Client.queue` for their names.
+        """Change the given settings for all clients. See `Client.queue` for their names. It also
+        creates the queue, and applies the settings that this object was opened with.
 
         These values outrank those that programs pass to `Client.queue`. `reset` names the settings
         that follow the programs again.

@@ -11,7 +11,7 @@ from operator import index
 from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.admission import COUNT_MAX
-from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Row, SomeSettings
+from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Declaration, Row, SomeSettings
 from ..arguments import (
     Duration,
     check_integer,
@@ -57,6 +57,21 @@ class PutOptions(TypedDict, total=False):
 def settings_of(keywords: Mapping[str, Any]) -> SomeSettings:
     """Validate and convert keywords of `Client.queue`. Raises ValueError or TypeError."""
     return SomeSettings(**{field_of(name): _setting(name, keywords[name]) for name in keywords})
+
+
+def library_declaration(
+    passed: Mapping[str, Any],
+    defaults: Mapping[str, Any],
+    former: Iterable[Mapping[str, Any]] = (),
+) -> Declaration:
+    """Declare what a library's user has `passed`, and the library's `defaults`.
+
+    The library may have stored both at cluster version 9. Such a value is not an operator's, so it
+    must not count as configured. `former` has further values of that kind.
+    """
+    check_mapping("defaults", defaults)
+    own = settings_of(passed), settings_of(defaults)
+    return Declaration(*own, former=(*own, *map(settings_of, former)))
 
 
 def field_of(setting: str) -> str:

@@ -301,3 +301,36 @@ def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
                 nodes.finish_upgrade()
             ids[key] = put(key)
             assert {earlier: put(earlier) for earlier in ids} == ids
+
+
+OLD_QUEUE_USER = """
+import sys, coterie
+with coterie.Client(sys.argv[1]) as client:
+    queue = client.queue("q", max_deliveries=5)
+    queue.put(b"old")
+    queue.configure(max_length=int(sys.argv[2]))
+    queue.get(timeout=30).ack()
+"""
+
+
+def test_queue_settings_are_kept_across_the_upgrade_and_then_follow_programs(old, new, tmp_path):
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        for installation in (old, new):
+            nodes.start(0, installation)
+            until(nodes.are_healthy, "the node", 60)
+            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 100)
+        url, route = f"http://127.0.0.1:{nodes.http_ports[0]}", "/api/queue/configure?name=q"
+        assert http_request(url, "POST", route, {"on_full": "block"}).status == 200
+        passed = {"visibility": 7, "max_deliveries": 1, "max_length": 1, "on_full": "reject"}
+        with coterie.Client(nodes.endpoints) as client:
+            queue = client.queue("q", **passed)
+            for use in (lambda: queue.put(b"new"), lambda: queue.get(timeout=30)):
+                with pytest.raises(coterie.Unsupported, match="upgrade finish"):
+                    use()
+            nodes.finish_upgrade()
+            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 200)
+            queue.put(b"new")
+            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 300)
+            stats = queue.stats()
+        assert [stats["settings"][name] for name in passed] == [7, 5, 300, "block"]
+        assert stats["configured"] == ["max_deliveries", "max_length", "on_full"]

@@ -10,10 +10,10 @@ from ....protocols.checking import is_valid_name
 from ....protocols.queue.messages import Declaration
 from ...cache.cache import Cache
 from ...queues.queue import Queue
+from ...queues.requests import library_declaration
 from ...sync import Client
 from ..names import valid_name
-from ..queue_settings import declaration_of, with_settings
-from ..urls import LEASE_S, PerUrl, parse_worker_url
+from ..urls import QUEUE_DEFAULTS, PerUrl, parse_worker_url
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -68,11 +68,13 @@ class Cluster:
     def queue(self, name: str, **settings: Any) -> Queue:
         """Return a queue with the URL's settings, and with these in their place."""
         declaration = self._declaration_of(settings) if settings else self._declaration
-        return with_settings(self.client.queue(stored_name(name, self.prefix)), declaration)
+        queue = self.client.queue(stored_name(name, self.prefix))
+        queue._use_settings(declaration)
+        return queue
 
     def _declaration_of(self, settings: dict[str, Any]) -> Declaration:
         former = [{"max_deliveries": RELEASED_MAX_DELIVERIES}]
-        return declaration_of(self._settings | settings, {"visibility": LEASE_S}, former)
+        return library_declaration(self._settings | settings, QUEUE_DEFAULTS, former)
 
     def cache(self, name: str, **options: Any) -> Cache:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)

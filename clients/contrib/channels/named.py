@@ -21,7 +21,6 @@ from ...core.records import remember
 from ...errors import TRANSIENT_ERRORS, Full, StaleLease
 from ...queues.message import AsyncMessage
 from ...queues.queue import AsyncQueue
-from ..queue_settings import declaration_of, with_settings
 
 Deliver: TypeAlias = Callable[[str, bytes], object]
 
@@ -66,9 +65,11 @@ class NamedChannels:
     def _queue(self, channel: str) -> AsyncQueue:
         queue = self._queues.get(channel)
         if queue is None:
-            passed = {"max_length": self._capacity_of(channel)}
-            declaration = declaration_of(passed, {"visibility": VISIBILITY_S})
-            queue = with_settings(self._client.queue(self._prefix + channel), declaration)
+            queue = self._client.queue(
+                self._prefix + channel,
+                max_length=self._capacity_of(channel),
+                defaults={"visibility": VISIBILITY_S},
+            )
             remember(self._queues, channel, queue, QUEUES_MAX)
         return queue
 

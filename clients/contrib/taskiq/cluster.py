@@ -7,8 +7,7 @@ import threading
 from ...aio import AsyncClient
 from ...cache.cache import AsyncCache
 from ...queues.queue import AsyncQueue
-from ..queue_settings import declaration_of, with_settings
-from ..urls import LEASE_S, parse_worker_url
+from ..urls import QUEUE_DEFAULTS, parse_worker_url
 
 
 class Cluster:
@@ -16,7 +15,6 @@ class Cluster:
 
     def __init__(self, url: str) -> None:
         self.url = parse_worker_url(url)
-        self._declaration = declaration_of(self.url.queue, {"visibility": LEASE_S})
         self._this_thread = threading.local()
 
     @property
@@ -27,7 +25,7 @@ class Cluster:
         return client
 
     def queue(self, name: str) -> AsyncQueue:
-        return with_settings(self._client.queue(self.url.prefix + name), self._declaration)
+        return self._client.queue(self.url.prefix + name, defaults=QUEUE_DEFAULTS, **self.url.queue)
 
     def cache(self, name: str) -> AsyncCache:
         return self._client.cache(f"{self.url.prefix}taskiq.{name}")

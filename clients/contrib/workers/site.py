@@ -8,8 +8,7 @@ from typing import Literal
 from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
-from ..queue_settings import declaration_of, with_settings
-from ..urls import LEASE_S, PerUrl, parse_worker_url
+from ..urls import QUEUE_DEFAULTS, PerUrl, parse_worker_url
 
 QUEUES_MAX = 1_000
 """Queue objects that a site keeps for reuse."""
@@ -21,10 +20,8 @@ class Site:
     def __init__(self, url: str) -> None:
         self.url = parse_worker_url(url)
         self.client = Client(**self.url.client)
-        client, declaration = self.client, declaration_of(self.url.queue, {"visibility": LEASE_S})
-        self._queue_named = functools.lru_cache(QUEUES_MAX)(
-            lambda name: with_settings(client.queue(name), declaration)
-        )
+        open_queue = functools.partial(self.client.queue, defaults=QUEUE_DEFAULTS, **self.url.queue)
+        self._queue_named = functools.lru_cache(QUEUES_MAX)(open_queue)
 
     def queue(self, name: str) -> Queue:
         return self._queue_named(self.url.prefix + name)
@@ -34,7 +31,7 @@ class Site:
 
     def configure(self, queue: Queue) -> int:
         """Apply the URL's settings to a queue that may exist, and return its `max_deliveries`."""
-        queue._declare()
+        queue.configure()
         return int(queue.stats()["settings"]["max_deliveries"])
 
 

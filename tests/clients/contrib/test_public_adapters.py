@@ -73,7 +73,7 @@ def test_a_url_selects_the_client_and_the_queue_settings():
         {"endpoints": ["tcp://a:7001", "tcp://b:1"], "keys": "k", "session_ttl": 3},
         {"visibility": 3, "max_deliveries": 4},
     )
-    assert parse_worker_url("coterie://").queue == {"visibility": 10}
+    assert parse_worker_url("coterie://").queue == {}
 
 
 @pytest.mark.parametrize("option", ["lease=0", "lease=1.5", "max_deliveries=", "leese=1"])

@@ -234,6 +234,17 @@ def test_pause_resume_and_configure_change_only_what_is_given(invoke, client, na
     assert "visibility      120" in invoke("configure", name).stdout
 
 
+def test_stats_shows_what_is_configured_and_reset_undoes_it(invoke, client, name) -> None:
+    client.queue(name, max_deliveries=3).put(b"a")
+    assert invoke("configure", name, "--max-deliveries", "7").exit_code == 0
+    assert "configured      max_deliveries\n" in invoke("stats", name).stdout
+    assert invoke("configure", name, "--reset", "deliveries").exit_code in (2, 64)
+    both = invoke("configure", name, "--reset", "visibility", "--visibility", "5")
+    assert both.exit_code in (2, 64)
+    assert "max_deliveries  3\n" in invoke("configure", name, "--reset", "max-deliveries").stdout
+    assert "configured      -\n" in invoke("stats", name).stdout
+
+
 def test_a_mistyped_name_or_value_creates_nothing(invoke, client, name) -> None:
     for verb in ("pause", "resume", "configure", "why"):
         done = invoke(verb, name)

@@ -108,3 +108,14 @@ def test_the_async_client_passes_settings_too(cluster, other, name):
     other.queue(name).put(b"a")
     asyncio.run(put())
     assert settings(other, name, "on_full") == ["block"]
+
+
+def test_a_librarys_default_gives_way_to_a_passed_setting(client, other, name):
+    client.queue(name).put(b"a")
+    client.queue(name, defaults={"visibility": 10, "max_length": 9}).put(b"b")
+    other.queue(name, visibility=60).put(b"c")
+    client.queue(name, defaults={"visibility": 15}).put(b"d")
+    assert settings(client, name, "visibility", "max_length") == [60, 9]
+    for wrong in ({"lease": 10}, 10):
+        with pytest.raises(TypeError):
+            client.queue(name, defaults=wrong)

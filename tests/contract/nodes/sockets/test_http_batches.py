@@ -47,6 +47,15 @@ def lease(nodes, name, client):
     return receive
 
 
+def test_a_configured_setting_is_reset(api, client, name):
+    client.queue(name, max_deliveries=3).put(b"a")
+    assert api("queue/configure", {"max_deliveries": 7}).json["configured"] == ["max_deliveries"]
+    both = {"max_deliveries": 9, "reset": ["max_deliveries"]}
+    assert api("queue/configure", both).status == 400
+    stats = api("queue/configure", {"reset": ["max_deliveries"]}).json
+    assert (stats["settings"]["max_deliveries"], stats["configured"]) == (3, [])
+
+
 def test_a_queue_is_configured_and_deleted(api, client, name):
     settings = {
         "visibility": 7, "max_deliveries": 2, "max_length": 1, "max_bytes": 99,

@@ -1,0 +1,85 @@
+"""How a queue's settings follow programs and operators, beside clients of the previous release."""
+
+import pytest
+
+from coterie.protocols.queue.messages import (
+    Configure,
+    ConfigureSettings,
+    Declaration,
+    Declare,
+    DeclareSettings,
+    Put,
+    QueueSettings,
+    Row,
+    SomeSettings,
+    Take,
+    Taken,
+)
+from coterie.protocols.queue.settings import mask_of
+from coterie.protocols.queue.state.table import NO_QUEUE, QueueTable
+
+from support.queue_partition import SECOND, Partition
+
+
+@pytest.fixture
+def partition():
+    return Partition()
+
+
+def passes(partition, former=(), **values):
+    declaration = Declaration(SomeSettings(**values), former=former)
+    return partition.apply(DeclareSettings("q", declaration)).settings
+
+
+def test_a_stored_value_counts_as_configured_unless_it_is_the_default(partition):
+    partition.apply(Declare("q", QueueSettings(max_deliveries=5), dead_retention_us=SECOND))
+    assert partition.queue().configured() == ("max_deliveries", "dead_retention_us")
+    settings = passes(partition, max_deliveries=1, max_length=9, dead_retention_us=0)
+    assert settings == QueueSettings(max_deliveries=5, max_length=9)
+    assert partition.queue().store.dead_retention_us == SECOND
+    reset = ConfigureSettings("q", SomeSettings(), ("max_deliveries", "dead_retention_us"))
+    assert partition.apply(reset).settings.max_deliveries == 1
+    assert partition.queue().store.dead_retention_us == 0
+
+
+def test_an_adapter_takes_back_what_it_stored_but_not_what_was_configured_since(partition):
+    own = (SomeSettings(max_deliveries=5),)
+    partition.apply(Declare("q", QueueSettings(max_deliveries=5)))
+    assert passes(partition, former=own, max_deliveries=1).max_deliveries == 1
+    partition.apply(ConfigureSettings("q", SomeSettings(max_deliveries=5)))
+    assert passes(partition, former=own, max_deliveries=1).max_deliveries == 5
+
+
+def test_an_old_configure_overrides_only_what_it_changes(partition):
+    before = passes(partition, max_deliveries=1, max_length=9)
+    partition.apply(Configure("q", QueueSettings(max_deliveries=1, max_length=4), before=before))
+    partition.apply(Declare("q", QueueSettings(max_deliveries=8)))
+    assert partition.queue().configured() == ("max_length",)
+    assert passes(partition, max_deliveries=2, max_length=7) == QueueSettings(
+        max_deliveries=2, max_length=4
+    )
+
+
+def test_a_request_is_refused_until_the_settings_that_it_expects_are_declared(partition):
+    expects = mask_of(passed=["max_length"], defaults=[])
+    partition.declare()
+    partition.put(b"a")
+    put = Put("q", (Row(b"b"),), expects=expects)
+    take = Take("q", consumer=1, count=1, expects=expects)
+    assert (partition.apply(put), partition.apply(take)) == (NO_QUEUE, Taken(0))
+    passes(partition, max_length=9)
+    assert partition.apply(put).ids and partition.apply(take).count == 1
+
+
+def test_a_snapshot_keeps_an_outranked_value(partition):
+    passes(partition, max_deliveries=1)
+    partition.apply(ConfigureSettings("q", SomeSettings(max_deliveries=5)))
+    table = QueueTable()
+    for chunk in partition.table.snapshot():
+        table.restore(chunk)
+    table.restored()
+    assert list(table.snapshot()) == list(partition.table.snapshot())
+    restored = Partition(table)
+    assert restored.queue().settings.max_deliveries == 5
+    reset = ConfigureSettings("q", SomeSettings(), ("max_deliveries",))
+    assert restored.apply(reset).settings.max_deliveries == 1
