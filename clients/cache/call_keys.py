@@ -1,9 +1,9 @@
 """Cache keys for the calls of a memoized function.
 
 A key covers the function's name, its arguments, and what it captured: its instance, closure and
-defaults. Immutable captures count by value. Any other object gets a random token, so only
-functions that captured the very same object share results. Such a default counts only in calls
-that use it: FastAPI passes every argument, and its `Query()` and `Depends()` are defaults.
+defaults. Immutable captures count by value. Other processes cannot identify any other object, so it
+needs `key=`. Such a default matters only in calls that use it: FastAPI passes every argument, and
+its `Query()` and `Depends()` are defaults.
 """
 
 from __future__ import annotations
@@ -15,11 +15,9 @@ import functools
 import inspect
 import logging
 import os
-import secrets
 from collections.abc import Callable, Hashable
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
-from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
 from ..callbacks import signature
@@ -28,55 +26,58 @@ from .introspection import (
     closure,
     generic_origin,
     is_importable,
+    is_in_script,
     is_pydantic,
     qualified_name,
+    script_path,
 )
-from .keys import filled_digest, key
-from .names import class_name, function_suffix, warn_once
+from .keys import filled_digest, key, key_and_details
+from .names import class_name, code_digest, function_suffix
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
-_UNSHARED = (
-    "%s captures a %s, which other processes cannot identify, so they neither share nor "
-    "invalidate its memoized results. To share them, pass key= to memoize()"
-)
 
 
 class _Argument(enum.Enum):
     DEFAULT = 0
 
 
-class _Token:
-    def __init__(self, target: object) -> None:
-        self.target = target  # keeps its id from being reused
-        self.text = secrets.token_hex(16)
-
-
-_tokens: WeakValueDictionary[int, _Token] = WeakValueDictionary()
-
-
 class _Identity:
-    """Names a function together with its captures. `complete` is false if one is unassigned."""
+    """Names a function together with its captures.
+
+    - `unknown`: the captured objects that the name does not identify.
+    - `complete`: false if a captured variable is unassigned.
+    - `scripts`: what tells this program's main script from others of the same name.
+    """
 
     def __init__(
-        self, function: Any, cache: str, use_tokens: bool, with_defaults: bool = True
+        self, function: Any, cache: str, has_custom_key: bool, with_defaults: bool = True
     ) -> None:
-        self.tokens: list[_Token] = []
+        self.unknown: list[object] = []
+        self.scripts: list[str] = []
         self.constants: list[object] = []
         self.complete = True
         self._cache = cache
-        self._use_tokens = use_tokens
+        self._has_custom_key = has_custom_key
         self._seen: list[object] = []
         if with_defaults:
             self.name = self._function(function)
         else:  # not yet seen, so a recursive call still brings the defaults in
-            self.name = self._named(_name(function, self._cache), self._closure(function))
+            self.name = self._named(self._name(function), self._closure(function))
+
+    def _name(self, function: Any) -> str:
+        if is_in_script(function):
+            path = script_path()
+            self.scripts.append(
+                os.path.realpath(path) if os.path.isfile(path) else code_digest(function)
+            )
+        return _name(function, self._cache)
 
     def _function(self, function: Any) -> str:
         for position, seen in enumerate(self._seen):
             if seen is function:
                 return str(position)
         self._seen.append(function)
-        name, captured = _name(function, self._cache), list[tuple[str, Any]]()
+        name, captured = self._name(function), list[tuple[str, Any]]()
         if isinstance(function, functools.partial):
             captured = [("", function.func), ("*", function.args), *function.keywords.items()]
         elif isinstance(function, MethodType):
@@ -120,7 +121,7 @@ class _Identity:
         kind = type(value)
         if isinstance(value, type) and "<locals>" not in value.__qualname__:
             self.complete = False  # a class decorator runs before the class has its name
-            return self._token(value)
+            return self._unknown(value)
         if _is_constant(value):
             self.constants.append(value)
             return value
@@ -136,13 +137,13 @@ class _Identity:
                 name = vars(impl).get("name") if hasattr(impl, "__dict__") else impl.name
                 if name or kind.__name__.endswith("Client"):
                     return [kind.__name__, name, impl._channel.driver.settings.endpoints]
-        if not self._use_tokens and not _is_ambiguous(value):  # `key=` need not cover constants
+        if self._has_custom_key and not _is_ambiguous(value):  # `key=` need not cover constants
             return ["object"]
-        return self._token(value)
+        return self._unknown(value)
 
-    def _token(self, value: object) -> object:
-        self.tokens.append(_tokens.setdefault(id(value), _Token(value)))
-        return ["object", self.tokens[-1].text]
+    def _unknown(self, value: object) -> object:
+        self.unknown.append(value)
+        return ["object"]
 
 
 def _defaults(function: FunctionType) -> list[tuple[str, Any]]:
@@ -205,16 +206,28 @@ def _is_ambiguous(value: object) -> bool:
 
 
 class CallKey(str):
-    """The key of a call. `filled` is the digest of the cached properties of its `values`."""
+    """The key of a call. Equal calls share it, but a result is only for those of its `variant`.
+
+    `filled` is the digest of the cached properties of its `values`. `details` is that of all else
+    in which equal calls can differ.
+    """
 
     filled: str
+    details: str
     values: tuple[Any, ...]
 
+    @property
+    def variant(self) -> str:
+        return self.filled + self.details
+
     def digests(self) -> list[str]:
-        """Those that may get this call's result. The function may have read some properties."""
-        with contextlib.suppress(TypeError):  # It may have changed its arguments.
-            return [self.filled] if self.filled else ["", filled_digest(*self.values)]
-        return [""]
+        """The variants that may get this call's result. The function may have read properties."""
+        if not self.filled:
+            with contextlib.suppress(TypeError):  # It may have changed its arguments.
+                return list(
+                    dict.fromkeys([self.details, filled_digest(*self.values) + self.details])
+                )
+        return [self.variant]
 
 
 class CallKeys:
@@ -236,27 +249,38 @@ class CallKeys:
         self._cache = cache
         self._identify()
         if self._identity.complete:
-            self._warn_if_unshared(self._without_defaults)
+            self._check(self._without_defaults)
         self._signature = signature(function, follow_wrapped=False)
         parameters = self._signature.parameters.values()
         positional = all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters)
         self._opaque_defaults = [
             p for p in parameters if p.default is not p.empty and not _is_constant(p.default)
         ]
+        self._keyword_only = {p.name for p in parameters if p.kind is p.KEYWORD_ONLY}
         self._arity = len(parameters) if positional and not self._opaque_defaults else -1
 
     def _identify(self) -> None:
         function = self._function
-        self._identity = _Identity(function, self._cache, use_tokens=self._custom is None)
+        self._identity = _Identity(function, self._cache, has_custom_key=self._custom is not None)
         self._without_defaults = self._identity
-        if self._custom is None and self._identity.tokens and isinstance(function, FunctionType):
+        if self._custom is None and self._identity.unknown and isinstance(function, FunctionType):
             self._without_defaults = _Identity(
-                function, self._cache, use_tokens=True, with_defaults=False
+                function, self._cache, has_custom_key=False, with_defaults=False
             )
 
-    def _warn_if_unshared(self, identity: _Identity) -> None:
-        if identity.tokens:
-            warn_once(_UNSHARED, self.function_name, type(identity.tokens[0].target).__name__)
+    def _check(self, identity: _Identity) -> None:
+        """Raise TypeError if another process could not invalidate the function's results."""
+        if not identity.unknown:
+            return
+        step = "Say what identifies a call with key=, as in memoize(key=lambda n: (shop_id, n))"
+        if self._custom is not None:
+            step = "Make it a global, or an argument that key= identifies"
+        kind = type(identity.unknown[0])
+        what = "lambda" if kind is CodeType else kind.__name__
+        raise TypeError(
+            f"cannot memoize {self.function_name}: it captures a {what}, which other processes "
+            f"cannot identify. {step}"
+        )
 
     def _custom_key(
         self, custom: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -277,7 +301,6 @@ class CallKeys:
         """Return a call's key. Raises TypeError for unsupported arguments."""
         if not self._identity.complete:
             self._identify()
-            self._warn_if_unshared(self._without_defaults)
         identity = self._without_defaults
         if self._custom is not None:
             args, kwargs = (), {"": self._custom_key(self._custom, args, kwargs)}
@@ -288,17 +311,21 @@ class CallKeys:
                 if bound.arguments[parameter.name] is parameter.default:
                     bound.arguments[parameter.name] = _Argument.DEFAULT
                     identity = self._identity
-                    self._warn_if_unshared(identity)
             args, kwargs = bound.args, bound.kwargs
+        self._check(identity)
         try:
-            name = identity.name + key(*args, **kwargs)
+            text, details = key_and_details(args, kwargs)
         except TypeError as error:
             raise TypeError(
                 f"cannot memoize this call of {self.function_name}: {error}. Say what identifies "
                 "a call with key=, as in memoize(key=lambda self, n: (self.id, n))"
             ) from None
+        name = identity.name + text
         fits = name.isprintable() and len(name.encode()) < NAME_BYTES_MAX  # leaves room for a mark
         found = CallKey(name if fits else key(name))
         found.values = (*args, *(kwargs[one] for one in sorted(kwargs)), *identity.constants)
         found.filled = filled_digest(*found.values)
+        keywords = [keyword for keyword in kwargs if keyword not in self._keyword_only]
+        others = [*identity.scripts, *(keywords if len(keywords) > 1 else ())]
+        found.details = details + (key(*others) if others else "")
         return found

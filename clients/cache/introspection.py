@@ -9,6 +9,7 @@ import ipaddress
 import sys
 from collections.abc import Mapping
 from enum import Enum
+from pathlib import PurePath
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, TypeVar, cast
 
@@ -39,9 +40,25 @@ def is_pydantic(kind: type, base: str, module: str = "pydantic") -> bool:
     return issubclass(kind, getattr(sys.modules.get(module), base, ()))
 
 
-def module_name(named: Any) -> str:
+def is_in_script(named: Any) -> bool:
     # A spawned multiprocessing child imports the main script under another name.
-    return "__main__" if named.__module__ == "__mp_main__" else str(named.__module__)
+    return getattr(named, "__module__", None) in ("__main__", "__mp_main__")
+
+
+def script_path() -> str:
+    """The file of the main module, or "" if it has none, as in a notebook."""
+    return str(getattr(sys.modules.get("__main__"), "__file__", None) or "")
+
+
+def _script_name() -> str:
+    """The name under which another program would import the main module."""
+    if spec := getattr(sys.modules.get("__main__"), "__spec__", None):
+        return str(spec.name)
+    return PurePath(script_path()).stem or "__main__"
+
+
+def module_name(named: Any) -> str:
+    return _script_name() if is_in_script(named) else str(named.__module__)
 
 
 def qualified_name(named: Any) -> str:
@@ -50,7 +67,8 @@ def qualified_name(named: Any) -> str:
 
 def loaded_class(module: str, path: str) -> type | None:
     """Find a class by its name, without importing anything."""
-    found: object = sys.modules.get(module)
+    is_script = module not in sys.modules and module == _script_name()
+    found: object = sys.modules.get("__main__" if is_script else module)
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     return real_type(found) if isinstance(found, type) else None

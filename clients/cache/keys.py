@@ -1,10 +1,12 @@
 """Stable cache keys.
 
-A value becomes a key only if its whole state is known. Clients of different
-releases share keys, so state that older ones overlooked is appended only where there is some.
+A value becomes a key only if its whole state is known. Keys are stored and shared, so the text of a
+value must not change.
 
-A `cached_property` is not in a key, or `invalidate` would miss after it was read. But it may have
-been assigned, so a result is stored with a digest of those that were filled.
+Equal arguments of a memoized function have one key, so that `invalidate` finds their results. But
+the function can tell them apart by their *details*: the order of a dict, the fields that were
+passed to a pydantic model, and the cached properties that are filled. So a result is stored with a
+digest of those.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import Enum, Flag, auto
 from fractions import Fraction
 from hashlib import blake2b
 from pathlib import Path, PosixPath, PurePath, PurePosixPath, PureWindowsPath, WindowsPath
@@ -59,6 +61,22 @@ _filled: ContextVar[dict[int, str] | None] = ContextVar("filled", default=None)
 _UNKNOWN = "the state of the cached_property %s is unknown; if it can differ, give memoize key="
 
 
+class _Detail(Enum):
+    """How much a text shows of equal values."""
+
+    NONE = auto()
+    PASSED_FIELDS = auto()
+    ALL = auto()
+
+
+_detail = ContextVar("detail", default=_Detail.PASSED_FIELDS)
+_has_details = ContextVar("has_details", default=False)
+
+
+class _Attributes(dict[str, Any]):
+    """An object's state. Unlike a dict's, its order means nothing."""
+
+
 def key(*args: Any, **kwargs: Any) -> str:
     """Build a cache key from arguments. It is the same in every process and run.
 
@@ -78,13 +96,31 @@ def key(*args: Any, **kwargs: Any) -> str:
     return text if fits else f"({_digest(text)})"
 
 
+def key_and_details(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, str]:
+    """Return the key that equal arguments share, and a digest of their order and passed fields.
+
+    The digest is "" if they have neither.
+    """
+    text, has_details = _key_with(_Detail.NONE, args, kwargs)
+    return text, _digest(_key_with(_Detail.ALL, args, kwargs)[0]) if has_details else ""
+
+
+def _key_with(detail: _Detail, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bool]:
+    tokens = _detail.set(detail), _has_details.set(False)
+    try:
+        return key(*args, **kwargs), _has_details.get()
+    finally:
+        _detail.reset(tokens[0])
+        _has_details.reset(tokens[1])
+
+
 def filled_digest(*values: Any) -> str:
     """A digest of the values with their filled cached properties, or "" if none is filled."""
     if all(type(value) in _PLAIN for value in values):
         return ""
     token = _filled.set(found := dict[int, str]())
     try:
-        text = key(*values)
+        text, _ = _key_with(_Detail.ALL, values, {})
     finally:
         _filled.reset(token)
     return _digest(text) if found else ""
@@ -108,16 +144,25 @@ def _text(value: Any) -> str:
         return f"{opening}{','.join(map(_text, value))},{closing}"
     if kind is set:
         return f"{{{','.join(sorted(map(_text, value)))}}}"
-    if kind is dict:
-        items = sorted(f"{_text(name)}:{_text(item)}" for name, item in value.items())
-        return f"{{{','.join(items)}:}}"
+    if kind is dict or kind is _Attributes:
+        return _dict_text(value)
     if kind in _PATHS:  # pathlib's module name differs between Python versions
         return f"<{kind.__name__} {str(value)!r}>"
     if issubclass(kind, _SCALARS):
         return _scalar_text(value)
     state, rest = _state(value)
-    name = class_name(kind, shows_fields=type(state) is dict)
+    name = class_name(kind, shows_fields=isinstance(state, dict))
     return f"<{name} {_text(state)}{_suffix(_without_cached(kind, rest))}>"
+
+
+def _dict_text(value: dict[Any, Any]) -> str:
+    items = [f"{_text(name)}:{_text(item)}" for name, item in value.items()]
+    has_order = type(value) is dict and len(items) > 1
+    if has_order:
+        _has_details.set(True)
+    if not has_order or _detail.get() is not _Detail.ALL:
+        items.sort()
+    return f"{{{','.join(items)}:}}"
 
 
 def _suffix(rest: dict[str, Any]) -> str:
@@ -139,7 +184,7 @@ def _scalar_text(value: Any) -> str:
         if is_datetime and kind.__repr__ is not base.__repr__:
             rest[""] = base.__repr__(value)
     if is_datetime:
-        base = real_type(date)  # as in released keys
+        base = real_type(date)  # as in stored keys
     shown, plain = repr(value), base.__repr__(value)  # a subclass's repr may hide the value
     if " at 0x" in shown:
         shown = ""
@@ -182,11 +227,20 @@ def _state(value: Any) -> tuple[object, dict[str, Any]]:
     if dataclasses.is_dataclass(kind):
         return _without_cached(kind, dataclass_state(value)), {}
     if is_pydantic(kind, "BaseModel"):
-        state = model_state(value)
-        return state | {"__dict__": _without_cached(kind, state["__dict__"])}, {}
+        return _model_state(value), {}
     if issubclass(kind, type) and "<locals>" not in value.__qualname__:
         return class_name(real_type(value)), {}
     return _collection_state(value)
+
+
+def _model_state(model: Any) -> dict[str, Any]:
+    state = _Attributes(model_state(model))
+    state["__dict__"] = _without_cached(type(model), state["__dict__"])
+    _has_details.set(True)
+    if _detail.get() is _Detail.NONE:  # as if every field had been passed
+        extra = state.get("__pydantic_extra__") or ()
+        state["__pydantic_fields_set__"] = {*fields_of(type(model)), *extra}
+    return state
 
 
 def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
@@ -215,7 +269,7 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
 
 def _without_cached(kind: type, state: dict[str, Any]) -> dict[str, Any]:
     fields = fields_of(kind) if state else {}
-    kept, found = {}, _filled.get()
+    kept, found = _Attributes(), _filled.get()
     for name, item in state.items():
         if name in fields or not is_cached_property(inspect.getattr_static(kind, name, None)):
             kept[name] = item

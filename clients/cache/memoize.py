@@ -81,7 +81,7 @@ class AsyncMemoizer:
 
     async def _miss(self, name: CallKey, function: Callable[[], Any]) -> Any:
         loop = asyncio.get_running_loop()
-        slot = (loop, name, name.filled)  # an earlier loop's flight, or the parent's, never ends
+        slot = (loop, name, name.variant)  # an earlier loop's flight, or the parent's, never ends
         mine: asyncio.Future[Exception | None] = loop.create_future()
         try:
             while True:
@@ -192,7 +192,7 @@ class Memoizer:
     invalidate.__doc__ = AsyncMemoizer.invalidate.__doc__
 
     def _miss(self, name: CallKey, function: Callable[[], Any]) -> Any:
-        mine, slot = Flight(), (os.getpid(), name, name.filled)  # an inherited flight never ends
+        mine, slot = Flight(), (os.getpid(), name, name.variant)  # an inherited flight never ends
         try:
             while True:
                 flight = self._flights.setdefault(slot, mine)

@@ -170,6 +170,18 @@ def function_suffix(name: str, function: Any, cache: str) -> str:
     return _suffix([_without_lines(code)], name, "def", cache, *scope)
 
 
+def code_digest(function: Any) -> str:
+    """A digest of a function's instructions, or "" if it has none."""
+    function = inspect.unwrap(function, stop=inspect.isfunction)
+    return _digest([*_instructions(function.__code__)]) if inspect.isfunction(function) else ""
+
+
+def _instructions(code: CodeType) -> Iterator[object]:
+    yield repr((code.co_code, code.co_names))
+    for constant in code.co_consts:
+        yield from _instructions(constant) if type(constant) is CodeType else _parts(constant, {})
+
+
 def class_name(kind: type, separator: str = ".", *, shows_fields: bool = False) -> str:
     """`shows_fields`: the names of the fields stand beside this name, which can omit them."""
     name = f"{module_name(kind)}{separator}{kind.__qualname__}"

@@ -40,9 +40,12 @@ from .introspection import (
     loaded_class,
     real_type,
 )
-from .names import DEFINITIONS_MAX, class_name, holds_objects, warn_once
+from .names import DEFINITIONS_MAX, class_name, holds_objects
 
-_UNGUARDED = "a result of %s cannot record its cached properties; if they can differ, pass key="
+_UNGUARDED = (
+    "it cannot be stored with what tells equal calls apart. Define the function in an imported "
+    "module, and give it a key= that returns plain values"
+)
 RESULTS_MAX = 4
 """Different results under one key. Each hit reads them all."""
 DIGESTS_MAX = 32
@@ -56,10 +59,9 @@ _Conversion = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
 class _Guarded(NamedTuple):
-    """A stored result, for arguments whose cached properties have one of these digests.
+    """A stored result, for the calls whose `CallKey.variant` is one of these digests.
 
-    The key's further results follow the digests, the latest first. Release 0.7 passes over them
-    there, whereas it could not decode a fourth field.
+    The key's further results follow the digests in that list, the latest first.
     """
 
     digests: list[Any]
@@ -73,10 +75,7 @@ class _Guarded(NamedTuple):
 
 
 def _combined(new: _Guarded, stored: list[_Guarded]) -> list[_Guarded]:
-    """The results that a key keeps once `new` is added, or none if it replaces them all.
-
-    The first stays first, because it may be that of a 0.7 process, which reads no other.
-    """
+    """The results that a key keeps once `new` is added, or none if it replaces them all."""
     kept = []
     for old in stored:
         digests = [digest for digest in old.digests if digest not in new.digests]
@@ -150,22 +149,21 @@ class ResultFormat:
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
         self._codec = ResultCodec()
-        self._can_guard = True
 
     def decode(self, value: Any, extended: bool, call: CallKey | None = None) -> Any:
         """Decode what the cache's `get` returned. Raises LookupError if it is a result for
-        arguments with other cached properties."""
-        found, filled = self._decoded(value, extended), call.filled if call else ""
+        another variant of the call."""
+        found, variant = self._decoded(value, extended), call.variant if call else ""
         if type(found) is not _Guarded:
-            if filled and self._can_guard:
-                raise LookupError(filled)
+            if variant:
+                raise LookupError(variant)
             return found
-        if not call or filled in found.digests:
+        if not call or variant in found.digests:
             return self._loaded(found.data, found.extended)
         for further in found.results():
-            if filled in further.digests:
+            if variant in further.digests:
                 return self._loaded(further.data, further.extended)
-        raise LookupError(filled)
+        raise LookupError(variant)
 
     def _decoded(self, value: Any, extended: bool) -> Any:
         if self._encoder.loads is None:
@@ -180,12 +178,14 @@ class ResultFormat:
                 return self._packed(_Guarded(digests, data, extended)), True, copy
             except Exception as error:  # The codec takes no text, or the result is too large now.
                 reraise_if_from_signal(error)
-                self._can_guard &= isinstance(error, TooLarge)
-                warn_once(_UNGUARDED, call.partition("(")[0])
+                if call.variant and isinstance(error, TooLarge):
+                    raise
+                if call.variant:
+                    raise TypeError(f"{_UNGUARDED}: {error}") from error
         return data, extended, copy
 
     def combine(self, data: bytes, stored: bytes) -> bytes | None:
-        """Add a new extended result to those that are stored for other cached properties.
+        """Add a new extended result to those that are stored for other variants.
 
         Return None if it is to replace them: they are for the same, unreadable, or too large.
         """
@@ -198,7 +198,7 @@ class ResultFormat:
         return None
 
     def _results(self, data: bytes) -> list[_Guarded]:
-        """Those of an extended entry. One without digests is for arguments with nothing filled."""
+        """Those of an extended entry. One without digests is for the variant ""."""
         found = self._loaded(data, True)
         return found.results() if type(found) is _Guarded else [_Guarded([""], data, True)]
 

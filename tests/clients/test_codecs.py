@@ -128,12 +128,18 @@ def test_closures_over_different_values_have_different_keys() -> None:
         def within(x: int) -> bool:
             return open or (low or 0) < x < (high or 9)
 
-        return functools.wraps(within)(lambda x: within(x))
+        @functools.wraps(within)
+        def wrapper(x: int) -> bool:
+            return within(x)
+
+        return wrapper
 
     assert name_of(times(2)) == name_of(times(2)) != name_of(times(3))
     assert len({name_of(between(**{k: 1})) for k in ("low", "high", "open")}) == 3
     with pytest.raises(TypeError, match="use def"):
         name_of(lambda: None)
+    with pytest.raises(TypeError, match="captures a lambda"):
+        name_of(times(lambda: None))
 
 
 class Token(str):

@@ -137,10 +137,10 @@ def test_a_class_that_captures_an_object_does_not_stand_in_for_another(new_proce
 
 
 @pytest.mark.parametrize("custom", [None, str])
-def test_functions_that_capture_generated_classes_stay_apart(custom):
-    forms = [pydantic.create_model("Form", n=(int, pydantic.Field(le=n))) for n in (10, 100)]
-    keys = [CallKeys(form.model_validate, custom) for form in forms]
-    assert keys[0].of((1,), {}) != keys[1].of((1,), {})
+def test_functions_that_capture_generated_classes_are_refused(custom):
+    form = pydantic.create_model("Form", n=(int, pydantic.Field(le=10)))
+    with pytest.raises(TypeError, match="cannot identify"):
+        CallKeys(form.model_validate, custom).of((1,), {})
 
 
 def test_functions_of_one_name_keep_it_in_different_caches(new_process):
@@ -207,8 +207,8 @@ def test_a_class_decorator_captures_its_class_by_name():
         return kind.lookup_keys.of((1,), {})
 
     assert key(Record) == key(with_lookup(Record)) and "Record" in key(Record)
-    made = [with_lookup(dataclasses.make_dataclass(name, ["id"])) for name in ("User", "Order")]
-    assert key(made[0]) == key(made[0]) != key(made[1])
+    with pytest.raises(TypeError, match="cannot identify"):
+        key(with_lookup(dataclasses.make_dataclass("User", ["id"])))
 
 
 @with_lookup

@@ -286,7 +286,9 @@ def test_one_large_result_leaves_the_others_checked(client, name, shop):
     def padded(one, size):
         return [sum(copy.copy(one).prices), "x" * size]
 
-    assert padded(cart(shop, [5]), 800_000)[0] == 5
+    with pytest.warns(RuntimeWarning, match="not cached"):
+        assert padded(cart(shop, [5]), 800_000)[0] == 5
+    assert padded(cart(shop, None), 800_000)[0] == 1
     assert [padded(cart(shop, prices), 1)[0] for prices in (None, [7])] == [1, 7]
 
 

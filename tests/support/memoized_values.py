@@ -11,6 +11,7 @@ import dataclasses
 import datetime
 import enum
 import functools
+import gc
 import ipaddress
 import itertools
 import json
@@ -351,6 +352,9 @@ def print_keys(seeds):
         having(Model(), "derived", "derived"),
     ]  # fmt: skip
     drawn = [value for seed in seeds for family in values(seed, False) for value in family]
+    for model in gc.get_objects():  # A key shows a model as if all its fields had been passed.
+        if issubclass(type(model), pydantic.BaseModel):
+            model.model_fields_set.update(type(model).model_fields)
     for value in arguments_only + drawn:
         print(describe(value), CallKeys(of_argument, None).of((value,), {}))
     for constant in (1, Frozen(Level.LOW), Box, moment()):

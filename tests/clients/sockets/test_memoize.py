@@ -52,7 +52,7 @@ def test_equal_immutable_captures_share_results(cluster):
     assert key("a") == key("a") != key("b")
 
 
-def test_a_mutable_default_counts_only_in_calls_that_use_it(caplog):
+def test_a_mutable_default_counts_only_in_calls_that_use_it():
     def keys(recursive):
         def plain(n, tenant=Tenant("a")):  # noqa: B008
             return n
@@ -64,10 +64,10 @@ def test_a_mutable_default_counts_only_in_calls_that_use_it(caplog):
 
     ours, theirs = keys(False), keys(False)
     assert ours.of((1, "b"), {}) == theirs.of((), {"n": 1, "tenant": "b"}) != ours.of((1, "c"), {})
-    assert not caplog.records
-    assert ours.of((1,), {}) == ours.of((1,), {}) != theirs.of((1,), {})
-    assert "plain captures a Tenant" in caplog.text
-    assert keys(True).of((1, "b"), {}) != keys(True).of((1, "b"), {})
+    with pytest.raises(TypeError, match="plain: it captures a Tenant"):
+        ours.of((1,), {})
+    with pytest.raises(TypeError, match="captures a Tenant"):
+        keys(True).of((1, "b"), {})
 
 
 @pytest.mark.parametrize("name", ["echo", "Tenant"])

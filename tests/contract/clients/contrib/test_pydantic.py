@@ -67,7 +67,8 @@ def test_models_as_arguments_and_results(client, codec):
         results = [echo(value) for value in VALUES]
         assert results == VALUES and list(map(type, results)) == list(map(type, VALUES))
         assert [one.model_fields_set for one in results[:2]] == [{"cents"}, {"cents", "cost"}]
-    assert len(calls) == len(VALUES) == len(list(cache.items()))
+    assert len(calls) == len(VALUES)
+    assert len(list(cache.items())) == len(VALUES) - 1, "the two equal prices share a key"
     assert echo.invalidate(PRICE) and not echo.invalidate(PRICE)
 
 

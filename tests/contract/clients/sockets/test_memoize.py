@@ -9,6 +9,7 @@ import functools
 import inspect
 import ipaddress
 import pathlib
+import subprocess
 import sys
 import threading
 import types
@@ -18,6 +19,7 @@ from decimal import Decimal
 from fractions import Fraction
 
 import msgpack
+import pydantic
 import pytest
 
 import coterie
@@ -54,7 +56,7 @@ def echo(value):
     return value
 
 
-def memoized_for(cache, name):
+def functions_for(name):
     """One function for each way to capture a tenant."""
     tenant, settings, price = Tenant(name), {}, Price(name)
 
@@ -101,15 +103,89 @@ def memoized_for(cache, name):
         of_keyword,
         of_later,
     ]
-    memoized = [cache.memoize()(function) for function in functions]
     later = settings["name"] = name
-    return memoized
+    return functions
 
 
 def test_tenants_never_share_results(cache):
     for name in ("north", "south"):
-        for function in memoized_for(cache, name):
-            assert function(7) == name, function
+        results = []
+        for function in functions_for(name):
+            try:
+                results.append(cache.memoize()(function)(7))
+            except TypeError as error:
+                assert "key=" in str(error)
+                assert cache.memoize(key=lambda n, name=name: (name, n))(function)(7) == name
+        assert results == [name] * 4, "those that capture only constants"
+
+
+def test_a_function_that_captures_its_database_needs_a_key(cache):
+    def create_app(prices, **options):
+        @cache.memoize(**options)
+        def price(article):
+            return prices[article]
+
+        return price
+
+    with pytest.raises(TypeError, match=r"captures a dict.*key="):
+        create_app({7: 100})
+    prices = {7: 100}
+    reader, writer = create_app(prices, key=echo), create_app({}, key=echo)
+    assert reader(7) == 100
+    prices[7] = 200
+    assert writer.invalidate(7) and reader(7) == 200
+
+
+def order_by(columns=None, **more):
+    return list(columns or more), uuid.uuid4()
+
+
+def test_the_order_of_a_dict_or_of_keywords_selects_the_result(cache):
+    function = cache.memoize()(order_by)
+    for call in (function, lambda columns: function(**columns)):
+        first, second = call({"date": 1, "name": 1}), call({"name": 1, "date": 1})
+        assert (first[0], second[0]) == (["date", "name"], ["name", "date"])
+        assert call({"date": 1, "name": 1}) == first and call({"name": 1, "date": 1}) == second
+    assert function.invalidate({"name": 1, "date": 1}) and function.invalidate(date=1, name=1)
+    assert len(cache) == 0
+
+
+class Search(pydantic.BaseModel):
+    page: int = 1
+
+
+def passed_fields(search):
+    return sorted(search.model_fields_set)
+
+
+def test_equal_models_have_their_own_results_and_are_invalidated_together(cache):
+    function = cache.memoize()(passed_fields)
+    assert (function(Search()), function(Search(page=1))) == ([], ["page"])
+    assert function.invalidate(Search(page=1)) and len(cache) == 0
+
+
+SCRIPT = """
+import sys, uuid, coterie
+
+@coterie.Client(sys.argv[1], timeout=30).cache(sys.argv[2]).memoize()
+def total():
+    return str(uuid.uuid4())
+
+print(total())
+"""
+
+
+@pytest.mark.slow
+def test_each_script_has_its_own_results(cluster, name, tmp_path):
+    def run(script):
+        path = tmp_path / script
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(SCRIPT)
+        command = [sys.executable, path, cluster.endpoints[0], name]
+        return subprocess.check_output(command, timeout=DEADLINE_S)
+
+    results = [run(script) for script in ("sales.py", "refunds.py", "blog/sales.py", "sales.py")]
+    assert len(set(results)) == 3 and results[0] == results[3]
 
 
 VALUES = [
@@ -130,7 +206,7 @@ def test_standard_types_as_arguments_and_results(cache):
         calls.append(value)
         return value
 
-    for function in (cache.memoize()(counted), cache.memoize()(counted)):
+    for function in [cache.memoize(key=echo)(counted) for _ in range(2)]:
         assert [repr(function(value)) for value in VALUES] == list(map(repr, VALUES))
     assert calls == VALUES
 
@@ -192,7 +268,7 @@ def test_a_memoized_function_can_call_and_invalidate_itself(cache):
 def test_invalidate_covers_a_running_computation(client, cache):
     begun, finish = threading.Event(), threading.Event()
 
-    @cache.memoize()
+    @cache.memoize(key=tuple)
     def slow():
         begun.set()
         return finish.wait(DEADLINE_S)
