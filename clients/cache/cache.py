@@ -26,7 +26,7 @@ from ...bus.signals import reraise_if_from_signal
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.cacher.eviction import Line, LruCache
-from ...protocols.plugin import Failure, Message
+from ...protocols.plugin import Failure
 from ..arguments import (
     Duration,
     check_flag,
@@ -65,7 +65,6 @@ from .requests import (
     all_written,
     broadcast,
     first_failure,
-    partitions,
     request_all,
     ttl_us,
 )
@@ -281,10 +280,7 @@ class AsyncCache(Named):
         return (await self._write(add, mesi.Written)).done
 
     async def replace(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
-        """Store a value only if the key exists. Return whether it was stored.
-
-        Needs cluster version 3.
-        """
+        """Store a value only if the key exists. Return whether it was stored."""
         cas = mesi.Cas(self.name, key, self._encoder.dumps(value), 0, ttl_us(ttl), any_version=True)
         return (await self._write(cas, mesi.Written)).done
 
@@ -294,10 +290,12 @@ class AsyncCache(Named):
         """Store a value only if the key has `version` (0 means absent).
 
         Returns the new version, or None on a mismatch. The value expires after `ttl` seconds.
-        Without `ttl`, the write removes an expiry that the key had, as `set` does.
+        Without `ttl`, the key keeps its expiry, which needs cluster version 10.
         """
         version = check_integer("version", version, "pass get_with_meta(key).version")
-        cas = mesi.Cas(self.name, key, self._encoder.dumps(value), version, ttl_us(ttl))
+        data = self._encoder.dumps(value)
+        keeps_expiry = ttl is None and version != 0
+        cas = mesi.Cas(self.name, key, data, version, ttl_us(ttl), keeps_expiry=keeps_expiry)
         written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
 
@@ -324,8 +322,7 @@ class AsyncCache(Named):
     async def ttl(self, key: str) -> float | None:
         """Return the seconds until a key expires, or None if it does not.
 
-        Raises KeyError if the key is absent. Linearizable, even on a bounded cache. Needs cluster
-        version 3.
+        Raises KeyError if the key is absent. Linearizable, even on a bounded cache.
         """
         check_name(key, "cache key")
         if self._wanted:
@@ -394,7 +391,7 @@ class AsyncCache(Named):
         """Delete the stored `durable` and `max_bytes`. Return False if there were none.
 
         Durable keys stay, and volatile ones are lost. Stop the cache's other users first, because
-        a running client does not declare its settings again. Needs cluster version 7.
+        a running client does not declare its settings again.
         """
         declared = await self._declared()
         try:
@@ -656,42 +653,6 @@ class AsyncCache(Named):
             for key, result in zip(keys, results, strict=True):
                 lines[key] = expect(result, mesi.Entry)
 
-    # Unused here, but released under public names.
-
-    def reading(self, key: str) -> Call | Line:
-        """Low level: return the near cache's line, or the call that fetches it."""
-        self.bring_near()
-        return self._lookup(key)
-
-    def writing(self, operation: Any) -> Call:
-        """Low level: build the call for a write operation."""
-        self.bring_near()
-        return self._write_call(operation)
-
-    def set_of(self, key: str, value: Any, ttl: Duration | None) -> Call:
-        """Low level: build the call for `set`."""
-        return self.writing(mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl)))
-
-    async def groups(self) -> range:
-        """Low level: return the group ids of all partitions."""
-        return await partitions(self._channel)
-
-    async def ask(self, call: Call) -> Any:
-        """Low level: send a call and return its result, raising on failure."""
-        return result_of(await self._channel.request(call, True))
-
-    async def ask_all(self, calls: Iterable[Call], at_once: int = AT_ONCE) -> list[Any]:
-        """Low level: send calls in batches, returning failures as exceptions."""
-        return await request_all(self._channel, list(calls), at_once)
-
-    async def asked_everywhere(self, operation: Message) -> list[Any]:
-        """Low level: send an operation to every partition, returning failures as exceptions."""
-        return await broadcast(self._channel, operation)
-
-    async def ask_everywhere(self, operation: Message) -> list[Any]:
-        """Low level: send an operation to every partition, raising on failure."""
-        return [result_of(result) for result in await self.asked_everywhere(operation)]
-
 
 async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
     async for keys in pages:
@@ -792,8 +753,8 @@ class Cache(Named, MutableMapping[str, Any]):
         Args:
             ttl: How long a result is kept; None means until it is invalidated.
             key: Takes the call's arguments and returns a value that identifies the call,
-                including any mutable object that the function captured. The default is
-                `coterie.key` of the arguments.
+                including any mutable object that the function captured. Without it, the
+                arguments identify the call, and such a function raises TypeError.
         """
         return decorator(Memoizer, self._impl, ttl, key)
 

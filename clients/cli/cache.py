@@ -96,6 +96,8 @@ def keys(name: str, prefix: str, as_json: bool) -> None:
                 echo_json(key)
             else:
                 click.echo(escaped(key))
+    if is_empty and "*" in prefix:
+        raise Failed(f"no key starts with {prefix!r}; PREFIX is not a pattern, so omit the '*'")
     if is_empty and not prefix:
         _note_empty(name)
 
@@ -162,16 +164,15 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
     """Store VALUE under KEY and print its version.
 
     A VALUE of `-` reads standard input. Exits 1 if --if-version does not match.
+    With --if-version and no --ttl, the key keeps its expiry.
     """
-    if ttl is not None and if_version is not None:
-        raise click.UsageError("--ttl and --if-version cannot be combined")
     data = read_argument(value)
     with connected() as client:
         found = client.cache(name)
         if if_version is None:
             click.echo(found.set(key, data, ttl=ttl))
             return
-        version = found.cas(key, data, if_version)
+        version = found.cas(key, data, if_version, ttl)
         if version is None:
             raise Missing(f"{key!r} does not have version {if_version}; nothing was written")
         click.echo(version)

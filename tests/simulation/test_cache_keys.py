@@ -5,8 +5,10 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 from coterie.clients.core.cache import key_cursor
+from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.messages import KeyList
 from coterie.protocols.mesi.state.machine import CacheMachine
+from coterie.protocols.mesi.state.table import Row
 
 from support.safeguards import SAFEGUARDS
 
@@ -43,3 +45,24 @@ def test_the_checker_detects_an_injected_bug(break_it, symptom, monkeypatch):
         for seed in range(1, 100):
             if Scenario(seed, OPTIONS).listed_cache:
                 simulate(seed, OPTIONS)
+
+
+def forget_the_deadline(patch):
+    store = CacheMachine._set
+    patch.setattr(CacheMachine, "_set", lambda self, moment, write, _=0: store(self, moment, write))
+
+
+def let_the_writer_keep_any_value(patch):
+    def peek(self, name):
+        keep = self._machine.unsaved.get(name)
+        return Row(keep.version, keep.value) if keep and keep.value is not None else None
+
+    patch.setattr(ExternalBackend, "peek", peek)
+
+
+@pytest.mark.parametrize("break_it", [forget_the_deadline, let_the_writer_keep_any_value])
+def test_the_checker_detects_a_cas_that_removes_the_expiry(break_it, monkeypatch):
+    break_it(monkeypatch)
+    with pytest.raises(Failed, match="has removed the expiry"):
+        for seed in range(1, 100):
+            simulate(seed, OPTIONS)

@@ -336,11 +336,12 @@ class CacheMachine(StateMachine):
 
     # Writes
 
-    def _set(self, moment: Moment, operation: Any) -> Result:
+    def _set(self, moment: Moment, operation: Any, deadline_us: int = 0) -> Result:
         name = (operation.cache, operation.key)
         if (failure := self._no_room(name, operation.value)) is not None:
             return failure
-        deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
+        if operation.ttl_us and not deadline_us:
+            deadline_us = moment.real_time_us + operation.ttl_us
         old = self._put(name, Row(moment.number, operation.value, deadline_us))
         if old is not None and (head := _head_of(old, moment)):
             return Written(done=True, version=moment.number, head=head)
@@ -362,6 +363,8 @@ class CacheMachine(StateMachine):
         version = row.version if row is not None else 0
         if not operation.matches(version):
             return Written(done=False, version=version)
+        if row is not None and operation.keeps_expiry:
+            return self._set(moment, operation, row.deadline_us)
         return self._set(moment, operation)
 
     def _delete(self, moment: Moment, operation: Delete) -> Result:

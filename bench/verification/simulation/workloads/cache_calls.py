@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from .....clients.cache.cache import AsyncCache
+from .....clients.errors import Unsupported
 from .....protocols.mesi.messages import (
     HEAD_MARK,
     Cleared,
@@ -17,6 +18,7 @@ from .....protocols.mesi.messages import (
     Touch,
     Written,
 )
+from .....protocols.plugin import FOREVER
 from ..checkers.cache import EXPIRING, KEYS
 from ..mix import CacheMode
 from ..violation import Violation
@@ -112,6 +114,8 @@ class CacheCalls:
             checker.heads[value] = key
         if key == EXPIRING:
             ttl = process.random.uniform(1e-6, 2)
+            if 0.5 < draw <= 0.8:
+                return self._update_expiring(value)
             if draw > 0.8:
                 return cache.incr(key, unique, ttl=ttl)
             return cache.touch(key, ttl) if draw < 0.2 else cache.set(key, value, ttl=ttl)
@@ -131,6 +135,19 @@ class CacheCalls:
         if draw < 0.35 and process.scenario.caches.lines == 1:
             return cache.incr(key, unique)
         return cache.set(key, value)
+
+    async def _update_expiring(self, value: bytes) -> None:
+        """Every other write of this key gives it an expiry, so it must never be without one."""
+        process, cache = self._process, self._cache
+        version = int(self._checker.known.get((cache.name, EXPIRING), 0))
+        with contextlib.suppress(KeyError, Unsupported):  # It has expired, or an upgrade is on.
+            if not version or await cache.cas(EXPIRING, value, version) is None:
+                return
+            line = cache._lru.lines.get((cache.name, EXPIRING)) if cache._lru is not None else None
+            is_kept_for_ever = line is not None and line.version and line.until == FOREVER
+            if is_kept_for_ever or await cache.ttl(EXPIRING) is None:
+                raise Violation(f"{process.name} has removed the expiry in {cache.name} by a cas")
+            process.reach("expiry_kept")
 
     def _wrote(self, name: Name, floor: float, version: int, value: bytes | None) -> None:
         self._checker.note_stored(name)

@@ -280,6 +280,11 @@ def test_a_closed_client_has_no_lines(cluster: coterie.LocalCluster, name: str) 
 # --- memoize ----------------------------------------------------------------------------------
 
 
+def arguments(*args: Any) -> Any:
+    """The `key` of functions that capture a test's lists and events."""
+    return args
+
+
 def test_a_memoized_function_is_computed_once(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
@@ -290,7 +295,7 @@ def test_a_memoized_function_is_computed_once(
         return None if x == 0 else [x * x, b"raw"]
 
     caches = [client.cache(name, near=10), other.cache(name, near=10), other.cache(name)]
-    squares = [cache.memoize()(square) for cache in caches]
+    squares = [cache.memoize(key=lambda x, offset=None: (x, offset))(square) for cache in caches]
     results: list[Any] = []
     side_by_side(*(lambda f=f: results.append(f(3)) for f in squares * 4))  # type: ignore[misc]
     assert results == [[9, b"raw"]] * 12 and calls == [3]
@@ -304,7 +309,7 @@ def test_exceptions_are_shared_but_not_cached(client: coterie.Client, name: str)
     calls: list[int] = []
     begun, proceed = threading.Event(), threading.Event()
 
-    @client.cache(name, codec="json").memoize(ttl=60)
+    @client.cache(name, codec="json").memoize(ttl=60, key=arguments)
     def fails() -> int:
         calls.append(1)
         begun.set()
@@ -340,7 +345,7 @@ def test_memoized_coroutines_share_a_flight(cluster: coterie.LocalCluster, name:
             calls: list[int] = []
             begun, gate = asyncio.Event(), asyncio.Event()
 
-            @c.cache(name, codec="json").memoize()
+            @c.cache(name, codec="json").memoize(key=arguments)
             async def slow(x: int) -> int:
                 calls.append(x)
                 begun.set()
@@ -369,7 +374,7 @@ def test_a_caller_holding_a_lock_that_a_computation_needs_does_not_wait_for_it(
     """The cluster does not see who waits for a thread of this process; so it would be for ever."""
     begun, held = threading.Event(), threading.Event()
 
-    @client.cache(name).memoize()
+    @client.cache(name).memoize(key=arguments)
     def slow(x: int) -> int:
         begun.set()
         assert held.wait(DEADLINE_S)
@@ -407,7 +412,7 @@ def test_a_bounded_cache_computes_once(cluster: coterie.LocalCluster, name: str)
 
     with cluster.client() as one, cluster.client() as two:
         caches = [c.cache(name, consistency="bounded", near=10) for c in (one, two)]
-        squares = [cache.memoize()(square) for cache in caches]
+        squares = [cache.memoize(key=arguments)(square) for cache in caches]
         side_by_side(*(lambda f=f: f(3) for f in squares * 6))  # type: ignore[misc]
     assert calls == [3]
 
@@ -450,7 +455,7 @@ def test_cachetools_takes_it_for_a_cache(client: coterie.Client, name: str) -> N
     assert json.loads(client.cache(name).get(coterie.key(2))) == 4
 
 
-def test_cas_sets_an_expiry_or_removes_it(client):
+def test_cas_sets_an_expiry_or_keeps_it(client):
     cache = client.cache("cas-with-ttl")
     version = cache.cas("key", b"1", 0, ttl="10m")
     assert 590 < cache.ttl("key") <= 600
@@ -459,4 +464,15 @@ def test_cas_sets_an_expiry_or_removes_it(client):
         cache.cas("key", b"2", version, ttl=0)
     assert cache.ttl("key") > 590
     assert cache.cas("key", b"2", version)
-    assert cache.ttl("key") is None
+    assert cache.ttl("key") > 590
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("near", [0, 10])
+def test_cas_keeps_the_expiry(client, name, durable, near):
+    cache = client.cache(name, durable=durable, near=near)
+    assert cache.cas("lasting", b"2", cache.set("lasting", b"1")) and cache.ttl("lasting") is None
+    assert cache.cas("longer", b"2", cache.set("longer", b"1", ttl=60), ttl=600)
+    assert cache.ttl("longer") > 60
+    assert cache.cas("session", b"2", cache.set("session", b"1", ttl=3))
+    until(lambda: cache.get("session") is None, "the expiry")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 import coterie as package
@@ -40,7 +41,6 @@ def test_values_are_set_read_counted_and_deleted(
     assert refused.returncode == 1 and "does not have version" in refused.stderr
     assert cache("set", name, "k", "x", "--if-version", first).returncode == 0
     assert cache("set", name, "t", "x", "--ttl", "3600").returncode == 0
-    assert cache("set", name, "t", "x", "--ttl", "1", "--if-version", "1").returncode == 64
 
     def table_lists_node3() -> bool:
         table = cache("stats", name).stdout
@@ -103,3 +103,21 @@ def test_caches_and_keys_are_listed_and_cleared(cluster, client, name):
     assert cache("clear", name).output == "3\n"
     for command in ("keys", "clear", "stats"):
         assert "has no keys; 'coterie cache ls'" in cache(command, name).stderr
+
+
+@pytest.mark.parametrize(("options", "ttl"), [((), 600), (("--ttl", "1h"), 3600)])
+def test_a_write_with_a_version_keeps_the_expiry_or_sets_one(
+    cluster, client, name, tmp_path, options, ttl
+):
+    version = client.cache(name).set("k", b"1", ttl=600)
+    command = ["cache", "set", name, "k", "2", "--if-version", version, *options]
+    assert coterie(*command, cwd=tmp_path, COTERIE_ENDPOINTS=cluster.endpoints[0]).returncode == 0
+    assert ttl - 60 < client.cache(name).ttl("k") <= ttl
+
+
+def test_a_pattern_in_place_of_a_prefix_is_refused(cluster, client, name, tmp_path):
+    client.cache(name).set_many({"user:1": b"", "a*b": b""})
+    where = {"cwd": tmp_path, "COTERIE_ENDPOINTS": cluster.endpoints[0]}
+    refused = coterie("cache", "keys", name, "user:*", **where)
+    assert refused.returncode and "not a pattern" in refused.stderr
+    assert coterie("cache", "keys", name, "a*", **where).stdout == "a*b\n"

@@ -169,3 +169,14 @@ def test_a_value_has_at_most_a_mebibyte(cluster: coterie.LocalCluster, name: str
     assert put(url, where, b"x" * 1024 * 1024).status == 201
     assert len(http_request(url, "GET", where).body) == 1024 * 1024
     assert put(url, where, b"x" * (1024 * 1024 + 1)).status == 413
+
+
+def test_a_write_that_names_a_version_keeps_the_expiry(cluster, client, name):
+    cache, url, where = client.cache(name), cluster.http[0], path(name, "k")
+    version = cache.set("k", b"1", ttl=600)
+    etag = put(url, where, b"2", **{"If-Match": f'"{version}"'}).headers["etag"]
+    assert 540 < cache.ttl("k") <= 600
+    assert put(url, where + "?ttl=3600", b"3", **{"If-Match": etag}).status == 200
+    assert cache.ttl("k") > 600
+    assert put(url, where, b"4", **{"If-Match": "*"}).status == 200
+    assert cache.ttl("k") is None

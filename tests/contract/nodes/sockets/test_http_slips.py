@@ -74,9 +74,7 @@ def test_a_topic_takes_a_json_list_as_one_message(url, client, flat):
         assert messages.get(timeout=30).body == b"[1, 2]"
 
 
-@pytest.mark.parametrize(
-    "query", ["delay=3M", "ttl=3M", "delay=2&ttl=1", "dely=2", "delay=2e9"]
-)
+@pytest.mark.parametrize("query", ["delay=3M", "ttl=3M", "delay=2&ttl=1", "dely=2", "delay=2e9"])
 def test_a_slip_in_a_put_is_refused(url, flat, query):
     assert http_request(url, "POST", f"/queue/{flat}?{query}", b"job").status == 400
     assert http_request(url, "GET", f"/queue/{flat}").status == 404
