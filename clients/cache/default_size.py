@@ -1,0 +1,44 @@
+"""The `max_bytes` of a cache that must evict, but whose program names no size.
+
+A fixed size would be too large for a small node, where writes would get `Full` before any eviction.
+So the client that creates the cache derives it from a node's memory. It is then stored like any
+other `max_bytes`.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+from functools import partial
+
+from ...protocols.mesi import messages as mesi
+from ...protocols.mesi.memory import VOLATILE_BYTES
+from ..core.cache.plugin import PLUGIN
+from ..core.cache.reads import ReadRequest
+from ..errors import expect
+from ..runtime.channel import Channel
+from ..runtime.driver import Driver
+
+MEMORY_DIVISOR = 4
+"""Leaves most of a node's memory to queues and other caches."""
+
+
+class Size(enum.Enum):
+    FOLLOWS_MEMORY = enum.auto()
+    """As `max_bytes`: accept the stored settings, or create the cache with `default_size`."""
+
+
+async def default_size(channel: Channel, least: int) -> int | None:
+    """Return None for a Redis store, in which the nodes cannot evict."""
+    response = await channel.request(ReadRequest(operation=mesi.GetCacheStats()), True)
+    status = json.loads(expect(response, mesi.CacheStats).status)
+    if await channel.run(partial(_has_store, channel.driver)):
+        return None
+    limit = status["memory"]["limit_bytes"] or status["memory"]["default_limit_bytes"]
+    return max(least, min(VOLATILE_BYTES, limit // MEMORY_DIVISOR or VOLATILE_BYTES))
+
+
+async def _has_store(driver: Driver) -> bool:
+    assert driver.core is not None
+    reports = driver.core.nodes.supported.values()
+    return any(versions.get(PLUGIN) == mesi.EXTERNAL for _, versions in reports)
