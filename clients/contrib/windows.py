@@ -2,7 +2,7 @@
 
 Redis checks and counts a hit in one script. Here a hit increments a counter, checks the total, and
 takes its cost back if that is over the limit. Compare-and-set on one record would be simpler, but
-many processes would starve each other. Every release uses the same counters, so they count jointly.
+many processes would starve each other.
 
 Of two hits on different counters, at least one must see the other. So a hit reads the other
 counters again after its increment. Each kind of window says how that fits in two round trips.
@@ -42,9 +42,6 @@ PAUSE_S = 0.002
 
 REFUSED_MAX = 10_000
 """Keys of which a process remembers that their last hit was refused."""
-
-RACING_HITS = 2
-"""Near the edge of a sliding window means within the duration of so many hits."""
 
 CLOCK_ERROR = 0.001
 """By this part of a window, the cluster's clock may have gained on ours during a hit."""
@@ -273,7 +270,6 @@ class _Window(NamedTuple):
     left_s: float
     previous_count: int
     current_count: int
-    follows_another: bool
     save_start: Callable[[], bool]
     """Waits until `start` is stored. False if another hit has stored its own first."""
 
@@ -284,8 +280,8 @@ class SlidingWindow:
 
     Only hits on either side of a window's edge use different counters. So a hit reads again while
     it increments, and starts over if its window has ended by then. A slow hit could start over
-    forever, so a later attempt counts in both windows instead. A hit of an older release does
-    neither. To see it, a hit reads a third time if it is near an edge or takes the last place.
+    forever, so a later attempt counts in both windows instead. A hit that cannot tell whether its
+    window has ended reads a third time.
     """
 
     def __init__(self, counters: Counters, key: str, expiry: int) -> None:
@@ -334,18 +330,12 @@ class SlidingWindow:
                 room = room_beside(counters.read([before, after])) + amount
                 if room < 0:
                     counters.take_back(after, amount)
-            elif self._may_race(window, took_s, is_last=room < amount):
+            elif window.left_s <= took_s + CLOCK_ERROR * self._expiry:
                 room = room_beside(counters.read([before, after]))
             if room >= 0:
                 return True
         counters.take_back(name, amount)
         return None
-
-    def _may_race(self, window: _Window, took_s: float, *, is_last: bool) -> bool:
-        if window.left_s <= took_s + CLOCK_ERROR * self._expiry:
-            return True
-        is_early = self._expiry - window.left_s < RACING_HITS * took_s
-        return window.follows_another and (is_early or is_last)
 
     def _read(self, *, create: bool) -> _Window | None:
         expiry = self._expiry
@@ -355,7 +345,7 @@ class SlidingWindow:
         if stored is not None:
             start = float(stored)
         elif self._name(aligned - 1) in values or self._name(aligned) in values:
-            start = aligned * expiry  # as releases without `start` counted them
+            start = aligned * expiry  # Counters that were stored without it are aligned.
         elif create:
             start = now
         else:
@@ -378,7 +368,6 @@ class SlidingWindow:
             left_s=left_s,
             previous_count=_count(values, self._name(number - 1)),
             current_count=_count(values, self._name(number)),
-            follows_another=bool(passed) or self._name(number - 1) in values,
             save_start=(lambda: True) if is_saved else self._counters.background.start(save),
         )
 

@@ -1,7 +1,7 @@
 """Ends a home's leases early: it grants no more, and invalidates all lines of all holders.
 
-Holders see ordinary invalidations of whole caches, which those of every release acknowledge. The
-home goes on serving meanwhile, with lines that nobody may keep.
+Holders see ordinary invalidations of whole caches. The home goes on serving meanwhile, with lines
+that nobody may keep.
 
 Nothing is resent. A holder that is slow would only get more work, and a lost invalidation delays
 the move by at most one lease.

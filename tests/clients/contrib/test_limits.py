@@ -243,22 +243,6 @@ def test_an_allowed_hit_takes_two_round_trips(cluster, strategy, scheme):
     assert round_trips(storage.client, lambda: hit("user")) == (False, 1)
 
 
-@pytest.mark.parametrize(("now", "most"), [(3_600, 9), (3_610, 1)], ids=["early", "last place"])
-def test_a_late_hit_of_an_earlier_release_is_seen(storage, monkeypatch, now, most):
-    limiter, limit = STRATEGIES["sliding-window-counter"](storage), parse(f"{most}/hour")
-    counters, incr = storage._counters, storage._counters.incr
-    counters.cache.set(counters.name("start", limit.key_for()), b"0")
-
-    def incr_after_the_late_hit(*args):
-        counters.background.wait_for_all()
-        incr(counters.name(0, limit.key_for()), most + 1, 3_600)
-        return incr(*args)
-
-    monkeypatch.setattr(counters, "now", lambda: now)
-    monkeypatch.setattr(counters, "incr", incr_after_the_late_hit)
-    assert not limiter.hit(limit)
-
-
 def test_a_hit_that_outlasts_its_window_counts_in_the_next(storage, monkeypatch):
     limiter, limit = STRATEGIES["sliding-window-counter"](storage), parse("9/hour")
     counters = storage._counters
