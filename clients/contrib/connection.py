@@ -110,6 +110,8 @@ def open_cache(
         if part.startswith("coterie:"):
             url = parse_url(part, ("keys",))
             endpoints += url.endpoints
+            if prefix and url.prefix not in ("", prefix):
+                raise ValueError("the URLs have different namespaces; give all of them the same")
             prefix, options = url.prefix or prefix, url.options | options
         else:
             endpoints.append(part)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.conf import settings  # type: ignore[import-untyped]
-from django.core import checks  # type: ignore[import-untyped]
 from django.core.cache.backends import base  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
 from ..arguments import check_names
 from ..errors import TRANSIENT_ERRORS
-from .django_sessions import check_sessions, log_once
+from .connection import CACHE_OPTIONS, CLIENT_OPTIONS
+from .lock_expiry import LockExpiry
 from .names import valid_name
 from .objects import ObjectCache, clamp_ttl
 from .patterns import escape
@@ -30,6 +30,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT = base.DEFAULT_TIMEOUT
 IGNORED_OPTIONS = ("max_entries", "cull_frequency")
+OWN_OPTIONS = ("ignore_exceptions",)
 _MARKER = "8142736509"
 """Shows where a key function puts the key. Digits survive one that changes the case."""
 
@@ -50,6 +51,13 @@ def _none_in_outage(method: F) -> F:
 
 def _setting(name: str) -> Any:
     return getattr(settings, name, None) if settings.configured else None
+
+
+def _check_placement(params: Mapping[str, Any]) -> None:
+    """Django ignores unknown keys beside OPTIONS. It has a TIMEOUT of its own there."""
+    for name in params:
+        if name != "TIMEOUT" and name.lower() in (*CACHE_OPTIONS, *CLIENT_OPTIONS, *OWN_OPTIONS):
+            raise ValueError(f"{name} has no effect beside OPTIONS; move it into OPTIONS")
 
 
 class CoterieCache(base.BaseCache):  # type: ignore[misc]
@@ -73,16 +81,15 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         default = bool(_setting("DJANGO_REDIS_IGNORE_EXCEPTIONS"))
         self._ignore_exceptions = options.pop("ignore_exceptions", default)
         try:
+            _check_placement(params)
             if self._ignore_exceptions not in (True, False):
                 raise ValueError("IGNORE_EXCEPTIONS must be True or False")
-            self._cache = ObjectCache("django", location or "", options, ("ignore_exceptions",))
+            self._cache = ObjectCache("django", location or "", options, OWN_OPTIONS)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"CoterieCache: {error}") from error
         self.client = self._cache.connection.client
         reverse_key = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key = reverse_key and base.get_key_func(reverse_key)
-        if settings.configured:
-            log_once(CoterieCache)
 
     def _ignore(self, error: Exception) -> None:
         if not self._ignore_exceptions:
@@ -166,9 +173,8 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         ignore_key_check: bool = False,
     ) -> Any:
         """With `ignore_key_check`, an absent key counts as 0 and is created without an expiry."""
-        name, ttl = self._key(key, version), self.get_backend_timeout()
         try:
-            return self._cache.incr(name, delta, create=ignore_key_check, fallback_ttl=ttl)
+            return self._cache.incr(self._key(key, version), delta, create=ignore_key_check)
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
 
@@ -194,7 +200,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         version = self.version if version is None else version
         old, new = self._key(key, version), self._key(key, version + delta)
         try:
-            self._cache.rename(old, new, fallback_ttl=self.get_backend_timeout())
+            self._cache.rename(old, new)
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
         return version + delta
@@ -294,11 +300,12 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         """Return a cluster-wide lock. The arguments are django-redis's; `sleep` is unused."""
         from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
 
-        prefix = f"{self._cache.name}/"
-        name = valid_name(prefix + self.make_key(key, version))
-        guard = self._cache.connection.lock_breaker(prefix).call
+        connection, scope = self._cache.connection, self._cache.lock_scope
+        store = connection.cache({"name": f"{scope}-locks"})
+        expiry = LockExpiry(store, valid_name(f"{scope}/{self.make_key(key, version)}"))
+        guard = connection.lock_breaker(f"{scope}/").call
         return RedisStyleLock(
-            self.client, name, timeout, blocking, blocking_timeout, thread_local, guard
+            self.client, expiry, timeout, blocking, blocking_timeout, thread_local, guard
         )
 
     # BaseCache's versions of these go key by key, and its `aincr` is not atomic.
@@ -317,6 +324,3 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     async def adelete_many(self, *args: Any, **kwargs: Any) -> int:
         return await sync_to_async(self.delete_many)(*args, **kwargs)
-
-
-checks.register(functools.partial(check_sessions, CoterieCache), checks.Tags.caches)

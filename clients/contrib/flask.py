@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from datetime import timedelta
 from typing import Any, TypeAlias
@@ -14,6 +13,23 @@ from .objects import ObjectCache, clamp_ttl
 from .patterns import escape
 
 Timeout: TypeAlias = int | timedelta | None
+
+URL_SETTING = "CACHE_COTERIE_URL"
+_OTHER_LOCATIONS = ("CACHE_REDIS_", "CACHE_MEMCACHED_", "CACHE_DIR", "CACHE_ARGS", "CACHE_COTERIE")
+
+
+def _check_settings(config: Mapping[str, Any]) -> None:
+    """Raise ValueError for a setting that would be ignored, such as one that separates sites."""
+    if config.get("CACHE_SERIALIZER") is not None:
+        raise ValueError(
+            "CoterieCache pickles its values, and cannot use CACHE_SERIALIZER; remove it"
+        )
+    for name, value in config.items():
+        if name.startswith(_OTHER_LOCATIONS) and name != URL_SETTING and value:
+            raise ValueError(
+                f"CoterieCache does not use {name}; remove it. {URL_SETTING} names the "
+                "cluster, and its path separates sites as a Redis database does"
+            )
 
 
 class CoterieCache(BaseCache):
@@ -44,14 +60,8 @@ class CoterieCache(BaseCache):
     def factory(
         cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
     ) -> CoterieCache:
-        for name, value in config.items():
-            if value and (name.startswith("CACHE_REDIS_") or name == "CACHE_ARGS"):
-                warnings.warn(
-                    f"CoterieCache does not use {name}; remove it. CACHE_COTERIE_URL names the "
-                    "cluster, and its path separates sites as a Redis database does",
-                    stacklevel=2,
-                )
-        url = config.get("CACHE_COTERIE_URL")
+        _check_settings(config)
+        url = config.get(URL_SETTING)
         prefix = config.get("CACHE_KEY_PREFIX")
         return cls(url or "", **{"key_prefix": prefix or "", **kwargs})
 

@@ -5,11 +5,8 @@ Its errors are both coterie's and redis-py's, so that either kind of `except` ca
 
 from __future__ import annotations
 
-import atexit
-import logging
 import math
 import operator
-import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,11 +16,12 @@ from typing import Any, Self
 from redis import exceptions as redis
 
 from ...bus.signals import reraise_if_from_signal
-from ..errors import CoterieError, LockLost, Timeout
+from ..errors import NO_RESPONSE_ERRORS, CoterieError, LockLost, Timeout
 from ..locks.lock import Lock
 from ..runtime.clock import now
 from ..runtime.interrupts import guarded
 from ..sync import Client
+from .lock_expiry import LockExpiry
 
 
 class NotAcquired(Timeout, redis.LockError):
@@ -49,70 +47,91 @@ def _redis_errors() -> Iterator[None]:
 
 
 class _Hold:
-    """One acquisition. It ends once, by release or by expiry."""
+    """One acquisition without a timeout. It ends by release, or with its session."""
 
-    def __init__(self, lock: Lock, timeout: float | None) -> None:
+    def __init__(self, lock: Lock) -> None:
         self.lock = lock
         self.token = lock.token
-        self.changed = threading.Condition()
-        self.ended = False
         self.released = False
-        self.deadline = now() + (timeout or 0)
-        if timeout:
-            _expiring[self] = os.getpid()
-            threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
-
-    def _expire(self) -> None:
-        with self.changed, suppress(CoterieError):
-            while not self.ended and (left := self.deadline - now()) > 0:
-                self.changed.wait(min(left, threading.TIMEOUT_MAX))
-            del _expiring[self]
-            self.release()
 
     def ensure_held(self) -> None:
-        with self.changed:
-            if self.ended:
-                raise Lost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
-            with _redis_errors():
-                self.lock.ensure_held()
+        with _redis_errors():
+            self.lock.ensure_held()
+
+    def extend(self, seconds: float, replace: bool) -> None:
+        self.ensure_held()
 
     def release(self) -> None:
-        with self.changed:
-            try:
-                self.ensure_held()
-                with _redis_errors():
-                    self.lock.release()
-            finally:
-                self.ended = True
-                self.changed.notify()
+        self.ensure_held()
+        with _redis_errors():
+            self.lock.release()
 
     def abandon(self) -> None:
         """Finish a release that was interrupted at any point."""
-        with self.changed:
-            self.ended = self.released = True
-            self.changed.notify()
-        self.lock.release()
+        self.released = True
+        with suppress(CoterieError, RuntimeError):
+            self.lock.release()
 
 
-_expiring: dict[_Hold, int] = {}
-"""The holds that have a timeout, each with its process."""
+class _TimedHold(_Hold):
+    """One acquisition that ends by release or at its deadline, whatever happens to its session.
 
+    It keeps the coterie lock too, so that waiters queue there and `coterie locks ls` shows it.
+    """
 
-@atexit.register
-def _warn_of_unexpired_locks() -> None:
-    """On Redis such a lock outlives its process, which a cron job may rely on."""
-    for hold, pid in _expiring.copy().items():
-        if pid == os.getpid() and not hold.ended:
-            logging.getLogger("coterie").warning(
-                "The lock %r ends with this process, %.0f s before its timeout. To keep others out "
-                "until then, use cache.add(name, 1, timeout) on a durable cache",
-                hold.lock.name,
-                hold.deadline - now(),
-            )
+    def __init__(self, lock: Lock, expiry: LockExpiry, deadline: float) -> None:
+        super().__init__(lock)
+        self._expiry = expiry
+        self._deadline = deadline
+        self._changed = threading.Condition()
+        threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
+
+    def _expire(self) -> None:
+        with self._changed:
+            while not self.released and (left := self._deadline - now()) > 0:
+                self._changed.wait(min(left, threading.TIMEOUT_MAX))
+            if not self.released:
+                with suppress(CoterieError):
+                    self._leave_queue()
+
+    def _leave_queue(self) -> None:
+        with suppress(LockLost, RuntimeError):  # Its session has ended, or it has expired.
+            self.lock.release()
+
+    def _expired(self) -> Lost:
+        return Lost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
+
+    def ensure_held(self) -> None:
+        if now() >= self._deadline or not self._expiry.is_of(self.token):
+            raise self._expired()
+
+    def extend(self, seconds: float, replace: bool) -> None:
+        with self._changed:
+            began = now()
+            deadline = (began if replace else self._deadline) + seconds
+            if began >= self._deadline or not self._expiry.extend(self.token, deadline - began):
+                raise self._expired()
+            self._deadline = deadline
+            self._changed.notify()
+
+    def release(self) -> None:
+        with self._changed:
+            self._changed.notify()
+            try:
+                is_in_time = now() < self._deadline
+                if not (self._expiry.end(self.token) and is_in_time):
+                    raise self._expired()
+            finally:
+                self._leave_queue()
+
+    def abandon(self) -> None:
+        self.released = True
+        with suppress(CoterieError):
+            self.release()
 
 
 class RedisStyleLock:
-    """Held until it is released, `timeout` passes or the holder's session ends.
+    """Held until it is released or `timeout` passes. Without a timeout, it ends with its session.
 
     ```python
     from django.core.cache import cache
@@ -125,7 +144,7 @@ class RedisStyleLock:
     def __init__(
         self,
         client: Client,
-        name: str,
+        expiry: LockExpiry,
         timeout: float | None,
         blocking: bool,
         blocking_timeout: float | None,
@@ -134,11 +153,12 @@ class RedisStyleLock:
     ) -> None:
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout={timeout!r} must be positive, or None for no expiry")
-        self.name = name
+        self.name = expiry.name
         self.timeout = timeout
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
         self._client = client
+        self._expiry = expiry
         self._guard = guard
         self._local: Any = threading.local() if thread_local else SimpleNamespace()
 
@@ -168,21 +188,36 @@ class RedisStyleLock:
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         lock = self._client.lock(self.name)
         lock._impl._fails_in_outage = True
-        began = now()
+        deadline = now() + ((math.inf if wait is None else wait) if blocking else 0)
         try:
             # Without a deadline first, so that a failover does not make a free lock look taken.
             if not self._guard(lock.acquire, False):
-                left_s = math.inf if wait is None else began + wait - now()
-                if not blocking or left_s <= 0:
+                if (left_s := deadline - now()) <= 0:
                     return False
                 if not self._guard(lock.acquire, True, -1 if left_s == math.inf else left_s):
                     return False
-            self._local.hold = _Hold(lock, self.timeout)
-        except BaseException:
-            if lock._is_owned():  # interrupted after the grant
+            if (hold := self._begin_hold(lock, deadline)) is None:
                 lock.release()
+                return False
+            self._local.hold = hold
+        except BaseException as error:
+            if lock._is_owned():  # It failed or was interrupted after the grant.
+                with suppress(CoterieError):
+                    if self.timeout and not isinstance(error, NO_RESPONSE_ERRORS):
+                        self._expiry.end(lock.token)
+                with suppress(CoterieError):
+                    lock.release()
             raise
         return True
+
+    def _begin_hold(self, lock: Lock, deadline: float) -> _Hold | None:
+        """None if an earlier holder's timeout has not passed by the `deadline`."""
+        began = self._expiry.take(lock.token, self.timeout, deadline)
+        if began is None:
+            return None
+        with _redis_errors():
+            lock.ensure_held()  # Otherwise another caller may have found the key empty too.
+        return _TimedHold(lock, self._expiry, began + self.timeout) if self.timeout else _Hold(lock)
 
     @guarded(recover=lambda self: self._local.hold.abandon())
     def release(self) -> None:
@@ -191,7 +226,7 @@ class RedisStyleLock:
         hold.release()
 
     def locked(self) -> bool:
-        return bool(self._guard(self._client.lock(self.name).locked))
+        return bool(self._guard(self._client.lock(self.name).locked)) or self._expiry.is_pending()
 
     def owned(self) -> bool:
         try:
@@ -202,11 +237,7 @@ class RedisStyleLock:
         return True
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        hold = self._hold()
-        with hold.changed:
-            hold.ensure_held()
-            hold.deadline = (now() if replace_ttl else hold.deadline) + additional_time
-            hold.changed.notify()
+        self._hold().extend(additional_time, replace_ttl)
         return True
 
     def reacquire(self) -> bool:

@@ -26,7 +26,7 @@ LONG = "é" * 300
 
 
 def backend(cluster, name=None, part_bytes=1_000, **options):
-    options = {"NAME": name or uuid.uuid4().hex, **options}
+    options = {"NAME": name or uuid.uuid4().hex, "DURABLE": False, **options}
     cache = django.CoterieCache(cluster.endpoints, {"OPTIONS": options, "TIMEOUT": None})
     cache._cache._large.part_bytes = part_bytes
     cache.raw = cache._cache._large.remote

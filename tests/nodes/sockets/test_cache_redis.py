@@ -19,6 +19,7 @@ from urllib.request import urlopen
 import pytest
 
 import coterie
+from coterie.clients.contrib.django import CoterieCache
 from coterie.nodes.admin.status import collect
 from coterie.protocols.placement.ring import partition_of
 
@@ -78,6 +79,20 @@ def test_the_cache_api_works_on_redis(redis: RedisServer, clients: list[coterie.
     until(lambda: near.get("short") is None and cache.get("short") is None, "its end")
     assert near.clear() == 302 and not list(cache) and near.get("m007") is None
     assert redis.client.dbsize() > 0, "it was there all the time"
+
+
+def test_cas_keeps_the_expiry_also_in_the_writers_near_cache(clients: list[coterie.Client]) -> None:
+    near = clients[0].cache("kept", near=20)
+    assert near.cas("lasting", b"2", near.set("lasting", b"1")) and near.ttl("lasting") is None
+    assert near.cas("session", b"2", near.set("session", b"1", ttl=3))
+    until(lambda: near.get("session") is None, "the expiry")
+
+
+def test_djangos_default_cache_has_no_size_in_redis(stored: coterie.LocalCluster) -> None:
+    cache = CoterieCache(stored.endpoints, {"OPTIONS": {"TIMEOUT": 30}})
+    with cache.client as client:
+        assert cache.set("k", "v") and cache.get("k") == "v"
+        assert len(client.cache("django-default", durable=True)) == 1
 
 
 def test_a_home_that_slept_is_fenced(redis: RedisServer) -> None:

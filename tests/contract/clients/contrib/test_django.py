@@ -34,9 +34,9 @@ def backend(secure):
         yield make
 
 
-@pytest.fixture(params=[False, True], ids=["volatile", "durable"])
+@pytest.fixture(params=[{}, {"DURABLE": False}, {"DURABLE": True}], ids=str)
 def cache(backend, request):
-    return backend(DURABLE=request.param)
+    return backend(**request.param)
 
 
 def test_values_keep_their_types(cache):
@@ -268,18 +268,66 @@ def test_the_guides_rate_limit_counts_across_processes(cluster, root):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ending", "warns"), [("", True), ("lock.release()", False), ("os.fork() and os.wait()", True)]
-)
-def test_a_lock_that_ends_with_its_process_warns(cluster, name, ending, warns):
+def test_only_a_lock_with_a_timeout_outlasts_its_process(cluster, name):
     source = f"""
 from coterie.clients.contrib.django import CoterieCache
-cache = CoterieCache("", {{}})
-assert cache.lock("{name}/plain").acquire() and (lock := cache.lock("{name}", timeout=60)).acquire()
-{ending}
+cache = CoterieCache("", {{"OPTIONS": {{"NAME": "{name}", "TIMEOUT": 30}}}})
+assert cache.lock("plain").acquire() and cache.lock("long", timeout=600).acquire()
+assert cache.lock("short", timeout=2).acquire()
+with cache.lock("released", timeout=600):
+    pass
 """
     code, _, errors = ended(user_program(cluster.endpoints, source))
-    assert code == 0 and errors.count("cache.add") == errors.count(name) == warns, errors
+    assert (code, errors) == (0, "")
+    cache = CoterieCache(cluster.endpoints, {"OPTIONS": {"NAME": name, "TIMEOUT": 30}})
+    with cache.client:
+        for key in ("plain", "released", "short"):
+            with cache.lock(key, blocking_timeout=30):
+                pass
+        cache.clear()
+        assert cache.lock("long").locked()
+        assert not cache.lock("long").acquire(blocking=False)
+        assert not cache.lock("long", timeout=1).acquire(blocking_timeout=0.3)
+        assert cache.client.cache(f"{name}-locks").delete(cache.lock("long").name)
+        assert cache.lock("long").acquire(blocking=False)
+
+
+def test_a_lock_with_a_timeout_outlasts_its_session(backend):
+    cache = backend()
+    with cache.lock("l", timeout=600) as lock:
+        assert cache.client.force_release(lock.name)
+        assert not cache.lock("l").acquire(blocking=False)
+        assert lock.owned() and lock.extend(60)
+    assert not lock.locked()
+
+
+def test_the_default_cache_evicts_before_a_small_node_is_full():
+    with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "16MiB"}) as cluster:
+        cache = CoterieCache(cluster.endpoints, {"OPTIONS": {"TIMEOUT": 30}})
+        with cache.client as client:
+            assert all(cache.set(f"page-{n}", bytes(100_000)) for n in range(200))
+            assert cache.has_key("page-199") and not cache.has_key("page-0")
+            [info] = client.caches()
+    assert (info.name, info.durable, info.max_bytes) == ("django-default", True, 4 << 20)
+
+
+def test_a_named_cache_keeps_its_stored_settings(backend, name):
+    assert backend(NAME=name, DURABLE=False).set("k", 1)
+    assert backend(NAME=name).get("k") == 1
+
+
+@pytest.mark.slow
+def test_the_default_cache_survives_the_crash_of_a_node(whole):
+    cache = CoterieCache(whole.endpoints, {"OPTIONS": {"TIMEOUT": 30, "NEAR": 0}})
+    with cache.client:
+        assert all(cache.add(f"lock-{n}", "first") for n in range(30))
+        whole.kill(whole.leader(1))
+        assert not any(cache.add(f"lock-{n}", "second") for n in range(30))
+
+
+def test_an_option_beside_options_is_refused():
+    with pytest.raises(ImproperlyConfigured, match="move it into OPTIONS"):
+        CoterieCache("", {"DURABLE": True})
 
 
 def test_another_version_keeps_the_expiry(cache):
@@ -309,7 +357,7 @@ def test_patterns_need_a_key_function_that_keeps_keys(backend):
 def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
     location = location.format(secure.endpoints[0].removeprefix("tcp://"), secure.keys)
     CoterieCache(location, {}).set("k", location)
-    assert backend(NAME="shop.django").get("k") == location
+    assert backend(NAME="shop.django-default").get("k") == location
 
 
 @pytest.mark.parametrize(
@@ -320,6 +368,8 @@ def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
         ("", {"CLIENT_CLASS": "django_redis.client.HerdClient"}, "CLIENT_CLASS"),
         ("", {"NEAR": -1}, "near"),
         ("", {"IGNORE_EXCEPTIONS": "no"}, "True or False"),
+        ("", {"DURABLE": "no"}, "True or False"),
+        ("coterie://127.0.0.1:1/shop;coterie://127.0.0.1:2/blog", {}, "different namespaces"),
         ("redis://127.0.0.1:1/0", {}, "redis"),
         ("coterie://127.0.0.1:1?db=1", {}, "'db'"),
         ("coterie://:secret@127.0.0.1:1", {}, "URL like"),

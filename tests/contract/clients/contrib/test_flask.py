@@ -4,6 +4,7 @@ import re
 import uuid
 
 import pytest
+from cachelib.serializers import JSONSerializer
 from flask import Flask, request, session
 from flask_caching import Cache
 
@@ -55,11 +56,25 @@ def test_a_memoized_result_is_kept_until_it_is_deleted(make):
 
 @pytest.mark.parametrize(
     "setting",
-    [{"CACHE_REDIS_DB": 2}, {"CACHE_REDIS_URL": "redis://127.0.0.1:1"}, {"CACHE_ARGS": [1]}],
+    [
+        {"CACHE_REDIS_DB": 2},
+        {"CACHE_REDIS_URL": "redis://127.0.0.1:1"},
+        {"CACHE_MEMCACHED_SERVERS": ["127.0.0.1:1"]},
+        {"CACHE_DIR": "pages"},
+        {"CACHE_ARGS": [1]},
+        {"CACHE_SERIALIZER": JSONSerializer},
+        {"CACHE_COTERIE_URI": "coterie://127.0.0.1:1"},
+    ],
 )
-def test_an_unused_setting_is_named_in_a_warning(make, setting):
-    with pytest.warns(UserWarning, match=min(setting)):
-        assert make(**setting).set("k", 1)
+def test_a_setting_that_would_be_ignored_is_refused(make, setting):
+    with pytest.raises(ValueError, match=min(setting)):
+        make(**setting)
+
+
+def test_the_default_cache_is_durable_and_has_a_size(make, client):
+    assert make(CACHE_OPTIONS={"name": "flask-sized"}).set("k", 1)
+    [info] = client.caches(after="flask-size", limit=1)
+    assert (info.name, info.durable) == ("flask-sized", True) and info.max_bytes
 
 
 def test_a_bad_option_is_named(make):
@@ -69,7 +84,7 @@ def test_a_bad_option_is_named(make):
 
 @pytest.mark.parametrize(
     ("page", "cache", "statuses"),
-    [("flask.md", "flask", [200, 200, 200]), ("rate-limits.md", "limits", [200, 200, 429])],
+    [("flask.md", "flask-default", [200, 200, 200]), ("rate-limits.md", "limits", [200, 200, 429])],
 )
 def test_the_examples_run(cluster, root, page, cache, statuses):
     source, *_ = re.findall(r"```python\n(.*?)```", (root / "docs" / page).read_text(), re.DOTALL)
