@@ -391,9 +391,9 @@ class AsyncQueue(Named):
         )
         return stored
 
-    async def _declare(self) -> None:
+    async def _declare(self, again: bool = False) -> None:
         """Let this object's settings take effect now, as its first put or receive would."""
-        if not await self._is_declared():
+        if again or not await self._is_declared():
             await self._remember_settings((await self._create()).settings)
 
     async def pause(self) -> None:
@@ -538,6 +538,15 @@ class AsyncQueue(Named):
         await self._forget_prefetched()
         return counted.found
 
+    async def _delete_if_empty(self) -> bool:
+        """Return False if the queue stays, because it has a message in any state."""
+        deletion = DeleteQueue(self.name, if_empty=True)
+        counted: Counted = await self._request(deletion, Counted, Counted(0, found=False))
+        if counted.count:
+            return False
+        await self._forget_prefetched()
+        return True
+
     async def _get_stats(self) -> QueueStats | None:
         response = await self._request(GetStats(self.name, exact=True), QueueStatsList)
         return response.queues[0] if response.queues else None
@@ -678,6 +687,7 @@ class Queue:
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
     _declare = blocking(AsyncQueue._declare)
+    _delete_if_empty = blocking(AsyncQueue._delete_if_empty)
     _put_row = blocking(AsyncQueue._put_row)
     _peek_soonest = blocking(AsyncQueue._peek_soonest)
     _peek_delayed = blocking(AsyncQueue._peek_delayed)

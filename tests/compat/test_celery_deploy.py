@@ -1,4 +1,4 @@
-"""Celery processes of release 0.5 and of this checkout share a site."""
+"""Celery processes of the previous release and of this checkout share a site."""
 
 import json
 import uuid
@@ -11,9 +11,9 @@ from kombu import Exchange, Queue
 from coterie.clients.contrib.celery.routing import catalog, topology
 
 from support.processes import until
-from support.releases import PROGRAMS, Installation
+from support.releases import PREVIOUS, PROGRAMS, Installation
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["cee929fc"])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
 
 
 @pytest.fixture
@@ -115,12 +115,10 @@ def test_an_old_sweeper_takes_only_abandoned_queues(connection, old):
     assert all(connection.transport.cluster.queue(name).qsize() for name in names)
 
 
-def test_a_new_sweeper_notes_an_old_worker_and_cleans_up_after_it(connection, old):
+def test_a_new_sweeper_cleans_up_after_an_old_worker(connection, old):
     Queue("new", auto_delete=True)(connection).declare()
-    view, cache = connection.transport.topology, connection.transport.cluster.cache("topology")
-    assert catalog.MIXED not in cache
+    view = connection.transport.topology
     old("kombu.Queue('old', kombu.Exchange('x'), auto_delete=True)(connection).declare()")
-    until(lambda: catalog.MIXED in cache, "it is noted", 60)
     assert view.bindings("x")
     old("connection.close()")
     until(lambda: not view.queue("old"), "it is swept", 60)
@@ -218,9 +216,6 @@ def test_an_old_command_gets_the_replies_of_a_new_worker(app, connection, old):
         assert replies.result() == [{"new": 1}]
 
 
-def test_an_old_worker_keeps_a_large_task_as_a_dead_letter(app, connection, old):
+def test_an_old_worker_gets_a_large_task(app, old):
     app.send_task("t", ["x" * 2_000_000])
-    assert old("kombu.Queue('celery')(connection).get(no_ack=True)") is None
-    connection.transport.large_messages.sweep()
-    assert connection.transport.cluster.queue("celery").redrive() == 1
-    assert Queue("celery")(connection).get(no_ack=True).payload[0] == ["x" * 2_000_000]
+    assert old("len(kombu.Queue('celery')(connection).get(no_ack=True).payload[0][0])") == 2_000_000

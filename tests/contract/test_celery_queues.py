@@ -1,4 +1,4 @@
-"""Only a worker's own `task_queues` makes a sender's temporary queue permanent.
+"""A worker's own `task_queues` makes a sender's temporary queue permanent.
 
 One that it consumes by name expires too, but only once it is empty.
 """

@@ -263,7 +263,7 @@ def test_no_message_waits_beside_a_worker_with_room(seed):
             site.wait(source.random())
             site.administer(Configure(name, paused=False))
         elif change == "delete":
-            site.administer(DeleteQueue(name))
+            site.administer(DeleteQueue(name, if_empty=bool(seed % 2)))
             site.put(name)
         elif change == "limit":
             workers[0].add_room(-4)

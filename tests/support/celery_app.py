@@ -48,7 +48,7 @@ def hold(label):
 @app.task(name="keep_gil")
 def keep_gil(label, seconds):
     record(label)
-    ctypes.PyDLL(None).sleep(seconds)
+    ctypes.PyDLL(None).poll(None, 0, seconds * 1000)  # stands in for a long call in C
 
 
 @app.task(name="sum")

@@ -66,10 +66,10 @@ def _enable_eta_commands(sender: Any, **_: object) -> None:
     scheduled.install()
 
 
-def _enable_own_queues(sender: Any, **_: object) -> None:
-    from .broker import own_queues
+def _enable_bare_names(sender: Any, **_: object) -> None:
+    from .broker import bare_names
 
-    own_queues.install(sender.app)
+    bare_names.install(sender.app)
 
 
 def _enable_batching(sender: Any, **_: object) -> None:
@@ -83,7 +83,7 @@ worker_init.connect(_enable_worker_sync)
 worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)
 worker_init.connect(_enable_eta_commands)
-worker_init.connect(_enable_own_queues)
+worker_init.connect(_enable_bare_names)
 worker_process_init.connect(_enable_recovery_in_pool)
 
 

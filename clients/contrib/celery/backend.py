@@ -25,7 +25,7 @@ from ..large_values import check_size
 from .cluster import cluster_at, stored_name
 from .deferred import RESULTS, Deferred
 from .large_messages import is_large
-from .options import require_encryption
+from .options import refuse_slips, require_encryption
 from .results import parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
@@ -82,6 +82,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(app, url=url or "coterie://", **options)
         cluster = cluster_at(self.url)
         require_encryption("redis_backend_use_ssl", app.conf.get("redis_backend_use_ssl"), cluster)
+        refuse_slips(app.conf.result_backend_transport_options or {})
         cache = cluster.cache("results")
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self.failure_expires = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ....protocols.checking import is_valid_name
@@ -36,6 +36,13 @@ def stored_name(name: str, prefix: str = "") -> str:
     hashed = valid_name(whole)
     kept = prefix + hashed[-DIGEST_CHARACTERS:]
     return kept if not hashed.startswith(prefix) and is_valid_name(kept) else hashed
+
+
+def settings_in(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keywords of `Client.queue` that a kombu queue's arguments stand for."""
+    names = arguments.keys() & {"max_length", "on_full", "max_deliveries"}
+    as_on_rabbitmq = {"on_full": "drop_oldest"} if "max_length" in names else {}
+    return as_on_rabbitmq | {name: arguments[name] for name in names}
 
 
 class Cluster:
@@ -72,8 +79,16 @@ class Cluster:
         queue._use_settings(declaration)
         return queue
 
-    def _declaration_of(self, settings: dict[str, Any]) -> Declaration:
-        former = [{"max_deliveries": RELEASED_MAX_DELIVERIES}]
+    def change_settings(self, name: str, old: dict[str, Any], new: dict[str, Any]) -> None:
+        """Replace the settings that a queue's arguments stand for."""
+        plain = {"max_length": None, "on_full": "reject", "max_deliveries": self.max_deliveries}
+        queue = self.client.queue(stored_name(name, self.prefix))
+        queue._use_settings(self._declaration_of({field: plain[field] for field in old} | new, old))
+        # Another process may have replaced what this client has declared before.
+        queue._declare(again=old != new)
+
+    def _declaration_of(self, settings: dict[str, Any], *replaced: dict[str, Any]) -> Declaration:
+        former = [{"max_deliveries": RELEASED_MAX_DELIVERIES}, *replaced]
         return library_declaration(self._settings | settings, QUEUE_DEFAULTS, former)
 
     def cache(self, name: str, **options: Any) -> Cache:

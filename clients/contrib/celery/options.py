@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Callable, Mapping
+from difflib import get_close_matches
 from typing import Any
 
+from ...config.parsing import PLACEHOLDER
 from .cluster import Cluster
 
 PRIORITY_MAX = 127
@@ -17,6 +19,31 @@ QUEUE_RANKS: dict[str, Callable[[str, int], Any]] = {
     "sorted": lambda queue, position: queue,
 }
 """For each `queue_order_strategy`, what a consumer's queues are ordered by."""
+
+
+APPLIED = (
+    "adopt_unprefixed",
+    "confirm_publish",
+    "deadletter_queue",
+    "global_keyprefix",
+    "priority_steps",
+    "queue_order_strategy",
+    "result_chord_ordered",
+)
+IN_URL = ("keys", "lease", "max_deliveries", "namespace")
+SIMILARITY = 0.85
+
+
+def refuse_slips(options: Mapping[str, Any]) -> None:
+    """Other unknown transport options are ignored, as they may be meant for another broker."""
+    for name in options.keys() - APPLIED:
+        if name in IN_URL:
+            raise ValueError(f"{name} is not a transport option; give it in the coterie:// URL")
+        if meant := get_close_matches(str(name).lower(), APPLIED, 1, SIMILARITY):
+            raise ValueError(f"there is no transport option {name!r}; write {meant[0]}")
+    # Only this form, because sites that come from Redis Cluster have a hash tag in braces.
+    if "${" in str(options.get("global_keyprefix")):
+        raise ValueError(f"global_keyprefix {PLACEHOLDER}")
 
 
 def require_encryption(setting: str, value: object, cluster: Cluster) -> None:
@@ -32,6 +59,7 @@ class TransportOptions:
     """The `broker_transport_options` that have a meaning here. Raises ValueError."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
+        refuse_slips(options)
         self.keyprefix = options.get("global_keyprefix") or ""
         if not isinstance(self.keyprefix, str):
             raise ValueError(f"global_keyprefix must be text, not {self.keyprefix!r}")

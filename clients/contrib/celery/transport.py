@@ -29,12 +29,11 @@ from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
 from . import large_messages
-from .broker import leftovers
 from .broker.arguments import QueueArguments
+from .broker.bare_names import is_made_up
 from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
-from .broker.own_queues import is_known_only_by_name
 from .broker.retry_guard import RetryGuard
 from .broker.unacked import Held, Unacked
 from .clock import Origin, convert_deadlines
@@ -103,8 +102,8 @@ class Channel(virtual.Channel):
         self._replies: list[Message] = []
         """They need no ack, because kombu deletes their queue after the last one."""
         self._auto_delete: set[str] = set()
-        self._named: dict[str, set[str]] = {}
-        """The arguments that a worker has declared for each queue."""
+        self._last_exchange: str | None = None
+        """kombu declares a queue's exchange just before the queue."""
         self._transient_exchanges: set[str] = set()
         self._adoptions: dict[str, Adoption] = {}
         self._mover = Mover(self._cluster.lease)
@@ -132,6 +131,7 @@ class Channel(virtual.Channel):
                 "coterie; the transport option deadletter_queue takes messages without a route"
             )
         else:
+            self._last_exchange = exchange
             if not durable:
                 self._transient_exchanges.add(exchange)
             with self._guard(transient=not durable):
@@ -191,14 +191,17 @@ class Channel(virtual.Channel):
         if queue not in self._auto_delete and (name := self._topology.replies.open(queue)):
             self._unbound[queue] = name
             return
-        arguments = QueueArguments(queue, options.get("arguments"))
-        if options.get("auto_delete") or options.get("exclusive"):
+        given = QueueArguments(queue, options.get("arguments")).declared
+        auto_delete = bool(options.get("auto_delete") or options.get("exclusive"))
+        exchange, self._last_exchange = self._last_exchange, None
+        # Celery adds `task_queue_max_priority` to the declarations that it makes up.
+        has_arguments = auto_delete or bool(given.keys() - {"max_priority"})
+        replaces = has_arguments or not is_made_up(queue, has_own_exchange=exchange == queue)
+        if auto_delete:
             self._auto_delete.add(queue)
-        self._topology.declare_queue(queue, arguments.declared, queue in self._auto_delete)
-        if in_worker() and queue not in self._auto_delete:
-            self._named.setdefault(queue, set()).update(arguments.declared)
-        if settings := arguments.settings(self._declared(queue, "on_full")):
-            self._cluster.queue(queue, **settings)._declare()
+        elif replaces:
+            self._auto_delete.discard(queue)
+        self._topology.declare_queue(queue, given, queue in self._auto_delete, replaces)
 
     def _declared(self, queue: str, setting: str) -> Any:
         return self._topology.queue(queue).get(setting)
@@ -228,17 +231,20 @@ class Channel(virtual.Channel):
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
     ) -> None:
-        if not (if_empty and self._size(queue)):
-            self._settlements.wait()
-            stored = self._flushed(queue)
-            with self._guard():
-                if self._unbound.pop(queue, None):
-                    self._forget_replies()
-                    stored.delete()
-                else:
-                    self._topology.delete_queue(queue)
-            self._heartbeats.stop(queue)
-            self._auto_delete.discard(queue)
+        self._settlements.wait()
+        stored = self._flushed(queue)
+        with self._guard():
+            if if_unused and stored.stats()["consumers"]:
+                return
+            if if_empty and not stored._delete_if_empty():
+                return
+            if self._unbound.pop(queue, None):
+                self._forget_replies()
+                stored.delete()
+            else:
+                self._topology.delete_queue(queue, is_gone=if_empty)
+        self._heartbeats.stop(queue)
+        self._auto_delete.discard(queue)
 
     def _forget_replies(self) -> None:
         while self._replies:
@@ -378,7 +384,7 @@ class Channel(virtual.Channel):
         fetcher = self._no_ack_fetcher if no_ack else self._fetcher
         with self._guard():
             source = self._stored(queue)
-            self._configure(queue, source)
+            source._declare()
             if adoption := self._adoption(queue):
                 adoption.start(self._mover)
                 self._adoptions[consumer_tag] = adoption
@@ -394,19 +400,6 @@ class Channel(virtual.Channel):
             self.connection.subscriptions.append(fetcher)
         if not options.get("nowait"):  # kombu sets it for all but a consumer's last queue
             fetcher.subscribe()
-
-    def _configure(self, queue: str, source: Queue) -> None:
-        declared = self._topology.queue(queue)
-        source._declare()
-        if in_worker() and queue in self._auto_delete:
-            self._topology.keep(queue, False)
-        if (named := self._named.pop(queue, None)) is not None:
-            if is_known_only_by_name(queue):
-                self._topology.keep_until_empty(queue)
-            else:
-                self._topology.keep(queue, "expires" not in named)
-            arguments = leftovers.in_force(declared, source.stats()["settings"])
-            leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
 
     def _listen_to_heartbeats(self, queue: str, callback: Callable[[Any], None]) -> None:
         def deliver(body: bytes) -> None:
@@ -624,6 +617,10 @@ class Transport(virtual.Transport):
         """Return what the URL and the options select, without connecting."""
         cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
         require_encryption("broker_use_ssl", self.client.ssl, cluster)
+        if self.client.virtual_host not in (None, "", "/"):  # Sites would share their queues.
+            raise ValueError(
+                "coterie has no virtual hosts; give broker_vhost as the URL's namespace"
+            )
         return cluster.with_keyprefix(TransportOptions(self.client.transport_options).keyprefix)
 
     def establish_connection(self) -> Any:

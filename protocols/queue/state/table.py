@@ -221,9 +221,12 @@ class QueueTable(StateMachine):
         return Declared(queue.settings, queue.paused)
 
     def _delete(self, moment: Moment, operation: DeleteQueue) -> Result:
-        queue = self.queues.pop(operation.queue, None)
+        queue = self.queues.get(operation.queue)
         if queue is None:
             return Counted(0, found=False)
+        if operation.if_empty and queue.store.count:
+            return Counted(queue.store.count)
+        del self.queues[queue.name]
         self.prefixes.remove(queue.name)
         del self.names[bisect_left(self.names, queue.name)]
         count = queue.store.count

@@ -453,11 +453,13 @@ class Twins(RuleBasedStateMachine):
         assert self.apply(Purge("q")) == Counted(len(gone))
         self.naive.messages = self.naive.at("leased", "dead")
 
-    @rule(sure=st.integers(0, 9))
-    def delete(self, sure: int) -> None:
-        if sure:
+    @rule(sure=st.integers(0, 9), if_empty=st.booleans())
+    def delete(self, sure: int, if_empty: bool) -> None:
+        if sure and not if_empty:
             return
-        assert self.apply(DeleteQueue("q")) == Counted(len(self.naive.messages))
+        assert self.apply(DeleteQueue("q", if_empty)) == Counted(len(self.naive.messages))
+        if if_empty and self.naive.messages:
+            return
         given = self.naive.settings
         self.naive = NaiveQueue(given)
         for partition in (self.one, self.two):

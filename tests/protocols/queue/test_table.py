@@ -93,6 +93,15 @@ def test_requests_for_an_unknown_queue_fail(partition: Partition) -> None:
     assert partition.apply(DeleteQueue("b")) == Counted(0, found=False)
 
 
+def test_a_deletion_if_empty_spares_a_queue_with_a_message(partition: Partition) -> None:
+    partition.declare("b")
+    partition.put(b"x", name="b")
+    assert partition.apply(DeleteQueue("b", if_empty=True)) == Counted(1)
+    assert partition.apply(Purge("b")) == Counted(1)
+    assert partition.apply(DeleteQueue("b", if_empty=True)) == Counted(0)
+    assert code(partition.apply(Purge("b"))) is Code.NO_QUEUE
+
+
 def test_a_partition_has_so_many_queues(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:

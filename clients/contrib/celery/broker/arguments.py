@@ -10,16 +10,7 @@ from .....protocols.queue.admission import LATER_MAX_US
 T = TypeVar("T")
 
 ON_FULL = {"drop-head": "drop_oldest", "reject-publish": "reject"}
-SETTINGS = ("max_length", "on_full", "max_deliveries")
 UNLIMITED_DELIVERIES = 1_000_000_000
-NAMES = {
-    "ttl": "x-message-ttl",
-    "expires": "x-expires",
-    "max_length": "x-max-length",
-    "max_deliveries": "x-delivery-limit",
-    "max_priority": "x-max-priority",
-}
-"""RabbitMQ's name for each stored TTL and limit."""
 
 MEANINGLESS = frozenset(
     {
@@ -68,13 +59,6 @@ class QueueArguments:
         self.declared = {name: value for name, value in given.items() if value is not None}
         self._choice("x-queue-type", {"classic": None, "quorum": None})
         self._refuse_unread()
-
-    def settings(self, on_full: str | None) -> dict[str, Any]:
-        """For `Queue.configure`. `on_full` is what any declaration of the queue has chosen."""
-        settings = {name: self.declared[name] for name in SETTINGS if name in self.declared}
-        if "max_length" in settings:
-            settings.setdefault("on_full", on_full or ON_FULL["drop-head"])
-        return settings
 
     def _number(self, name: str, least: int, most: int = 2**53) -> int | None:
         if (value := self._unread.pop(name, None)) is None:

@@ -7,9 +7,7 @@ for small chords. It shows which parts ran without leaving a record in the chord
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-
-from ..results.store import Store
+from collections.abc import Callable, Iterable
 
 DIGEST_BYTES = 12
 FINISHED = b"finished"
@@ -20,8 +18,10 @@ def _digest(task_id: str) -> bytes:
 
 
 class Digests:
-    def __init__(self, store: Store, key: str, ttl: float | None) -> None:
-        self._store, self._key, self._ttl = store, key, ttl
+    """`update` changes the stored value atomically, and returns it."""
+
+    def __init__(self, update: Callable[[Callable[[bytes], bytes]], bytes]) -> None:
+        self._update = update
         self._value = b""
 
     def __len__(self) -> int:
@@ -33,9 +33,7 @@ class Digests:
 
     def add(self, task_id: str) -> None:
         new = _digest(task_id)
-        self._value = self._store.update(
-            self._key, lambda old: old if new in old or old == FINISHED else old + new, self._ttl
-        )
+        self._value = self._update(lambda old: old if new in old or old == FINISHED else old + new)
 
     def include(self, task_ids: Iterable[str]) -> bool:
         value = self._value

@@ -15,6 +15,7 @@ from coterie.clients.contrib.celery.broker.arguments import MEANINGLESS
 from coterie.clients.contrib.celery.clock import Origin, convert_deadlines
 from coterie.clients.contrib.celery.cluster import Cluster, stored_name
 from coterie.clients.runtime.threads import Waiter
+from coterie.protocols.queue.messages import QueueSettings
 
 from support.clusters import new_cluster
 from support.processes import until
@@ -159,13 +160,15 @@ def declared(connection):
     return transport.topology.queues()["q"], transport.cluster.queue("q").stats()["settings"]
 
 
-@pytest.mark.parametrize("repeated", [None, "auto_delete", *ARGUMENTS])
-def test_a_declaration_keeps_the_arguments_that_it_leaves_out(connection, repeated):
+def bare(name):
+    """The declaration that Celery makes up for a name."""
+    return Queue(name, Exchange(name), name)
+
+
+def test_a_bare_name_keeps_all_arguments(connection):
     Queue("q", queue_arguments=ARGUMENTS)(connection).declare()
     before = declared(connection)
-    arguments = {name: value for name, value in ARGUMENTS.items() if name == repeated}
-    queue = Queue("q", queue_arguments=arguments, auto_delete=repeated == "auto_delete")
-    with connection.clone() as other, other.Consumer([queue]):
+    with connection.clone() as other, other.Consumer([bare("q")]):
         assert declared(other) == before
         assert "q" in other.transport.topology._owned  # or it could be swept under this consumer
 
@@ -176,7 +179,7 @@ def test_an_abandoned_queue_passes_on_no_arguments(connection):
         upkeep = other.transport.topology._thread
     upkeep.join()  # A round that has begun would restore the owner.
     connection.transport.cluster.cache("topology").delete("owners/q")
-    Queue("q")(connection).declare()
+    bare("q")(connection).declare()
     assert declared(connection)[0] == {"ttl": None, "expires": None}
 
 
@@ -185,7 +188,7 @@ def test_a_renewal_does_not_restore_the_arguments_of_others_after_a_delete(conne
     topology = connection.transport.topology
     with connection.clone() as other:
         Queue("q", queue_arguments=ARGUMENTS)(other).declare()
-        Queue("q", **own)(connection).declare()
+        (Queue("q", **own) if own else bare("q"))(connection).declare()
         Queue("q")(other).delete()
     topology._renew("q", topology._owned["q"][0])
     entry, settings = declared(connection)
@@ -198,7 +201,7 @@ def test_senders_that_come_and_go_do_not_fill_the_list_of_owners(connection, mon
     Queue("q", expires=600)(connection).declare()
     for _ in range(3):
         with connection.clone() as sender:
-            Queue("q")(sender).declare()
+            bare("q")(sender).declare()
     assert connection.transport.cluster.cache("topology").get("owners/q").count(b"true") == 2
 
 
@@ -224,3 +227,11 @@ def test_an_owners_renewal_keeps_later_arguments(connection):
 def test_a_bad_url_is_refused(tail, text):
     with pytest.raises(ValueError, match=text):
         Cluster(f"coterie://127.0.0.1:1{tail}")
+
+
+def test_a_stored_limit_that_stands_for_none_gives_way_to_the_default(connection):
+    stored = connection.transport.cluster.queue("q")
+    stored._impl._defaults = QueueSettings(max_deliveries=1_000_000)  # as releases created it
+    stored.put(b"task")
+    with connection.Consumer([Queue("q")]):
+        assert stored.stats()["settings"]["max_deliveries"] == 20

@@ -1,22 +1,20 @@
-"""What declarations and temporary queues cost on a large site, and arguments that are left over."""
+"""What declarations and temporary queues cost on a large site, and what a queue keeps."""
 
 import json
 import math
-import shlex
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Celery
-from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 
 from coterie.clients.cache.cache import Cache
-from coterie.clients.contrib.celery import transport
-from coterie.clients.contrib.celery.__main__ import main
-from coterie.clients.contrib.celery.broker import leftovers, own_queues
+from coterie.clients.contrib.celery.broker import bare_names
 from coterie.clients.contrib.celery.routing import catalog, owners, tables, topology
+from coterie.clients.contrib.celery.routing.migration import kept_queues
 from coterie.clients.queues.queue import Queue as StoredQueue
+from coterie.protocols.queue.messages import DROP_OLDEST, QueueSettings
 
 from support.processes import until
 
@@ -157,11 +155,12 @@ def test_a_ping_reads_no_other_exchange_and_leaves_nothing(url, view, cache, cal
     calls.clear()
     with Celery(broker=url, set_as_current=False) as app:
         assert app.control.ping(timeout=0.01) == []
+    assert len({key for _, key in calls}) < 20
     [reply_queue] = (name for name in view.queues() if "reply" in name)
     assert cache.ttl(f"owners/{reply_queue}") <= 10
     cache.delete(f"owners/{reply_queue}")
     sweep(view)
-    assert len({key for _, key in calls}) < 20
+    assert not [key for _, key in calls if "tenant" in key]
     assert reply_queue not in repr(dict(cache))
 
 
@@ -286,36 +285,99 @@ def test_a_later_temporary_declaration_deletes_no_consumers_queue(connection, vi
         assert stored.stats()["delayed"] == 1
 
 
-def test_a_queue_that_a_worker_made_permanent_outlasts_its_restart(connection, view, monkeypatch):
-    monkeypatch.setattr(transport, "in_worker", lambda: True)
-    stored = connection.transport.cluster.queue("q")
-    with connection.clone() as old, connection.clone() as new:
-        permanent = Queue("q", Exchange("x", "topic"), "k")
-        with old.Consumer([Queue("q", auto_delete=True)]), new.Consumer([permanent]):
-            stored.put(b"task", delay=900)
-        expire_leases(new)
-    until(lambda: not stored.stats()["consumers"], "both workers have gone")
+def send_task(connection, queue, **options):
+    connection.Producer().publish([], queue, **{"headers": {"task": "t"}} | options)
+
+
+def test_a_queue_that_was_made_permanent_outlasts_its_earlier_owners(
+    either_lease, connection, view, cache
+):
+    exchange = Exchange("x", "topic")
+    temporary = Queue("q", exchange, "k", auto_delete=True, message_ttl=5)
+    with connection.clone() as old, old.Consumer([temporary]):
+        Queue("q", exchange, "k")(connection).declare()
+        old.transport.topology._run_round()
+    cache.delete("owners/q")
     sweep(view)
-    assert stored.purge() == 1
-    sweep(view)
+    assert view.queue("q") == catalog.PLAIN and not view._catalog.temporary.all()
     assert "q" in view.bindings("x")
 
-    with connection.clone() as rolled_back, rolled_back.Consumer([Queue("q", auto_delete=True)]):
-        pass
-    assert not view.bindings("x") and not view._catalog.is_kept("q")
+
+def test_a_queue_that_release_0_8_marked_as_permanent_stays_so(connection, view, cache):
+    with connection.clone() as old:
+        Queue("q", Exchange("x"), expires=600)(old).declare()
+        cache.set(kept_queues.key_of("q"), kept_queues.PERMANENT)
+        expire_leases(old)
+    sweep(view)
+    assert view.bindings("x")
+    with connection.clone() as later:
+        for arguments in ({}, {"expires": 600}):
+            Queue("q", Exchange("x"), **arguments)(later).queue_declare()
+        expire_leases(later)
+    sweep(view)
+    assert not view.bindings("x")
+
+
+@pytest.mark.parametrize("end", ["cancel", "sweep", "declare"])
+@pytest.mark.parametrize(
+    ("name", "options", "is_kept"),
+    [
+        ("q", {}, True),
+        ("q", {"headers": {}, "reply_to": "protocol 1"}, True),
+        ("q", {"headers": {"hostname": "an event", "clock": 1}}, False),
+        ("bcast.q", {}, False),
+    ],
+)
+def test_an_unused_queue_keeps_only_tasks(connection, view, name, options, is_kept, end):
+    queue, stored = (
+        Queue(name, Exchange("x"), auto_delete=True),
+        connection.transport.cluster.queue(name),
+    )
+    with connection.clone() as owner:
+        queue(owner).declare()
+        send_task(owner, name, **options)
+        if end == "cancel":
+            owner.transport.topology.disown(name)
+        expire_leases(owner)
+    if end == "declare":
+        queue(connection).declare()
+    sweep(view)
+    assert (stored.qsize(), bool(view.bindings("x"))) == (is_kept, end == "declare")
+    stored.purge()
+    expire_leases(connection)
+    sweep(view)
+    assert not view.queue(name) and not stored.delete()
+
+
+def test_a_task_that_arrives_during_the_sweep_stays(connection, view, monkeypatch):
+    with connection.clone() as owner:
+        Queue("q", expires=600)(owner).declare()
+        expire_leases(owner)
+    monkeypatch.setattr(view._catalog, "unbind_all", lambda _: send_task(connection, "q"))
+    sweep(view)
+    assert connection.transport.cluster.queue("q").qsize() == 1
 
 
 @pytest.mark.parametrize(
-    ("queue", "is_kept"), [("celery", True), ("of a custom consumer", True), ("named", False)]
+    ("role", "listed", "name", "is_written"),
+    [
+        ("worker", False, "celery", True),
+        ("sender", False, "celery", False),
+        *[(role, True, "mail", True) for role in ("worker", "sender")],
+        *[(role, False, "mail", False) for role in ("worker", "sender", "another app")],
+    ],
 )
-def test_a_made_up_declaration_keeps_no_queue(connection, view, monkeypatch, queue, is_kept):
-    app = Celery(set_as_current=False)
-    app.amqp.queues.select(["celery", "named"])
-    monkeypatch.setattr(own_queues, "_app", app)
-    Queue(queue, expires=600)(connection).declare()
-    monkeypatch.setattr(transport, "in_worker", lambda: True)
-    with connection.clone() as worker, worker.Consumer([Queue(queue)]):
-        assert view._catalog.is_kept(queue) == is_kept
+def test_only_a_written_declaration_removes_an_argument(
+    url, connection, view, monkeypatch, role, listed, name, is_written
+):
+    app = Celery(broker=url, set_as_current=False)
+    app.conf.task_queue_max_priority = 9
+    app.conf.task_queues = [Queue(name, Exchange(name), name)] if listed else None
+    if role != "another app":
+        monkeypatch.setattr(bare_names, "_worker_app" if role == "worker" else "current_app", app)
+    Queue(name, message_ttl=600)(connection).declare()
+    app.amqp.queues[name](connection).declare()
+    assert view.queue(name)["ttl"] == (None if is_written else 600)
 
 
 def test_a_consumer_that_has_just_finished_a_message_deletes_its_queue(connection, view):
@@ -355,48 +417,23 @@ LIMITS = {
 }
 
 
+@pytest.mark.parametrize("by_0_8", [False, True])
 @pytest.mark.parametrize("dropped", LIMITS)
-def test_a_worker_names_the_command_that_removes_a_leftover(url, monkeypatch, caplog, dropped):
-    def start_worker(arguments):
-        caplog.clear()
-        with site.clone() as worker, worker.Consumer([Queue("-a q", queue_arguments=arguments)]):
-            return [text for text in caplog.messages if "still has" in text]
+def test_a_declaration_removes_the_argument_that_it_leaves_out(connection, view, dropped, by_0_8):
+    def state(name):
+        return dict(view.queue(name)), connection.transport.cluster.queue(name).stats()["settings"]
 
-    monkeypatch.setattr(transport, "in_worker", lambda: True)
+    if by_0_8:
+        stored = connection.transport.cluster.queue("q")
+        stored._impl._defaults = QueueSettings(600_000_000, 4, max_length=5, on_full=DROP_OLDEST)
+        row = {"ttl": 60, "expires": None, "max_length": 5, "max_deliveries": 4, "max_priority": 2}
+        view._catalog.change_queue("q", lambda _: row)
+    else:
+        Queue("q", queue_arguments=LIMITS)(connection).declare()
+        stored = connection.transport.cluster.queue("q", max_deliveries=4)
+    stored.put(b"task")
     kept = {name: value for name, value in LIMITS.items() if name != dropped}
-    with Connection(url, transport_options={"global_keyprefix": "site:"}) as site:
-        site.Producer().publish("task", "-a q")
-        assert not start_worker(LIMITS)
-        [warning] = start_worker(kept)
-        assert f"has {dropped}={LIMITS[dropped]}, which" in warning
-        result = CliRunner().invoke(main, shlex.split(warning.split(leftovers.COMMAND)[1]))
-        assert f"removed {dropped}={LIMITS[dropped]}\n" in result.output
-        stored = site.transport.cluster.queue("-a q")
-        settings = stored.stats()["settings"]
-        assert leftovers.in_force(site.transport.topology.queue("-a q"), settings) == kept
-        assert settings["max_deliveries"] == (20 if dropped == "x-delivery-limit" else 4)
-        assert not start_worker(kept)
-        until(stored.qsize, "the task is released")
-
-
-def test_a_queue_without_its_expiry_outlives_its_owners(either_lease, connection, view, cache):
-    with connection.clone() as earlier:
-        earlier.Producer().publish(1, "q", declare=[Queue("q", expires=600)])
-        Queue("q")(connection).declare()
-        leftovers.unset(connection.transport.cluster, "q", ["x-expires"])
-        expire_leases(earlier)
-    expire_leases(connection)
-    view._run_round()
-    cache.delete("owners/q")
-    sweep(view)
-    assert view.queue("q") == catalog.PLAIN and not view._catalog.temporary.all()
-    assert connection.transport.cluster.queue("q").qsize() == 1
-
-
-@pytest.mark.parametrize(("tail", "text"), [("", "no queue 'typo'"), ("?lease=0", "lease must")])
-def test_the_command_changes_nothing_after_bad_input(url, connection, view, tail, text):
-    Queue("q", message_ttl=5)(connection).declare()
-    arguments = ["unset", url + tail, "q", "typo", "--argument=x-message-ttl"]
-    result = CliRunner().invoke(main, arguments)
-    assert result.exit_code == 1 and text in result.output
-    assert view.queue("q")["ttl"] == 5
+    for name in ("q", "new"):
+        with connection.clone() as later:
+            Queue(name, queue_arguments=kept)(later).declare()
+    assert state("q") == state("new") and stored.qsize() == 1

@@ -62,7 +62,7 @@ def test_priorities_prefetch_limits_and_settlements_are_honoured(connection):
 
 @pytest.mark.parametrize(
     ("stored", "option", "limit"),
-    [(None, "", 20), (1_000_000, "", 20), (7, "", 7), (7, "max_deliveries=20", 20)],
+    [(None, "", 20), (None, "max_deliveries=5", 5), (7, "", 7), (7, "max_deliveries=20", 7)],
 )
 def test_a_consumer_applies_the_delivery_limit(cluster, client, name, stored, option, limit):
     if stored:
@@ -238,7 +238,7 @@ def declared(connection):
 
 @pytest.mark.parametrize("auto_delete", [False, True])
 def test_an_argument_can_be_changed_and_ends_with_its_queue(connection, auto_delete):
-    for ttl, stored in [(5, 5), (None, 5), (7, 7)]:
+    for ttl, stored in [(5, 5), (None, None), (7, 7)]:
         Queue("q", message_ttl=ttl, auto_delete=auto_delete)(connection).declare()
         assert declared(connection)[0]["ttl"] == stored
     Queue("q")(connection).delete()
@@ -283,3 +283,30 @@ def test_a_url_can_name_a_key_file():
             connection.Producer().publish("body", routing_key="q")
             assert Queue("q")(connection).get(no_ack=True).payload == "body"
         client.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"transport_options": {"global_key_prefix": "shop"}}, "write global_keyprefix"),
+        ({"transport_options": {"PRIORITY_STEPS": [0, 9]}}, "write priority_steps"),
+        ({"transport_options": {"global_keyprefix": "${SITE}"}}, "placeholder"),
+        ({"transport_options": {"max_deliveries": 1}}, "in the coterie:// URL"),
+        ({"virtual_host": "shop"}, "namespace"),
+    ],
+)
+def test_a_setting_that_would_have_no_effect_is_refused(connection, options, text):
+    with pytest.raises(ValueError, match=text):
+        Connection(connection.hostname, **options).connect()
+
+
+def test_a_conditional_deletion_spares_a_queue_that_is_in_use(connection):
+    queue, stored = Queue("q")(connection), connection.transport.cluster.queue("q")
+    stored.put(b"later", delay=900)
+    queue.delete(if_empty=True)
+    with connection.clone() as other, other.Consumer([Queue("q")]):
+        until(lambda: stored.stats()["consumers"], "the consumer counts")
+        queue.delete(if_unused=True)
+    assert stored.purge() == 1
+    queue.delete(if_empty=True)
+    assert not stored.delete()

@@ -1,0 +1,1 @@
+"""Reads the marks that earlier releases left on queues."""
