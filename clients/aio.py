@@ -212,10 +212,16 @@ class AsyncClient:
         near_bytes: int | None = None,
     ) -> AsyncCache:
         """Return a coherent cache. See `Client.cache` for the arguments."""
-        # A cache pickles as this call, and older releases know no such argument.
-        newer = {} if near_bytes is None else {"near_bytes": near_bytes}
         return AsyncCache(
-            self._channel, name, near, consistency, codec, write_back, durable, max_bytes, **newer
+            self._channel,
+            name,
+            near,
+            consistency,
+            codec,
+            write_back,
+            durable,
+            max_bytes,
+            near_bytes,
         )
 
     async def caches(self, *, after: str = "", limit: int = 1_000) -> list[CacheInfo]:

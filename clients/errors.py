@@ -268,13 +268,13 @@ class Busy(CoterieError):
 
 
 class Unsupported(CoterieError):
-    """The call needs a newer version on every node. It had no effect.
+    """The cluster is older than this client, or lacks a plugin. The call had no effect.
 
     ```python
     try:
-        seconds = cache.ttl("key")
-    except coterie.Unsupported:
-        seconds = None  # some nodes are not upgraded yet
+        client.queue("jobs").configure(max_deliveries=3)
+    except coterie.Unsupported as error:
+        print(error)  # names the step, such as 'coterie upgrade finish'
     ```
     """
 

@@ -248,7 +248,7 @@ class Client:
         return Queue(self._channel, name, codec=codec)
 
     def topic(self, name: str, *, codec: Codec = None) -> Topic:
-        """Return a publish/subscribe topic. It needs cluster version 4.
+        """Return a publish/subscribe topic.
 
         Args:
             name: The topic's name.

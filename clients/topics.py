@@ -211,7 +211,6 @@ class AsyncTopic(Named):
             Unavailable: The message was not published.
             Busy: The message was not published, because the topic is overloaded.
             Indeterminate: The message may have been published.
-            Unsupported: The cluster version is below 4.
         """
         if self._takes_bytes and not isinstance(body, bytes | bytearray | memoryview):
             raise TypeError(
@@ -300,7 +299,6 @@ class Topic(Named):
 
         Raises:
             Unavailable: The cluster did not respond.
-            Unsupported: The cluster version is below 4.
         """
         impl = self._impl.subscribe(max_length=max_length, max_bytes=max_bytes)
         subscription = Subscription(self._channel, impl)

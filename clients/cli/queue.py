@@ -220,12 +220,11 @@ def why(name: str, interval: float, as_json: bool) -> None:
         began = time.monotonic()
         time.sleep(interval)
         last, elapsed_s = found.stats(), time.monotonic() - began
-        report = blocking(read_report)(found, first)
-        retried = [] if report.missing else blocking(failed_messages)(found, FAILURES_SHOWN)
+        report = blocking(read_report)(found)
+        retried = blocking(failed_messages)(found, FAILURES_SHOWN)
         dead = blocking(failed_messages)(found, FAILURES_SHOWN, dead=True)
     counts = {"in": last["put"] - first.put, "out": last["acked"] - first.acked}
-    if not report.missing:
-        counts["failed"] = last["failed"] - first.failed
+    counts["failed"] = last["failed"] - first.failed
     rates = {key: max(0, count) / elapsed_s for key, count in counts.items()}
     if as_json:
         messages = {"retrying": list(map(_to_json, retried)), "dead": list(map(_to_json, dead))}

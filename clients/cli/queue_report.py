@@ -19,8 +19,6 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
     click.echo(escaped(f"{found.state.upper()}: {found.sentence}"))
     if found.next_step:
         click.echo(f"Next: {found.next_step}")
-    if report.missing:
-        click.echo(report.missing)
     counts = [f"{stats[key]:,} {key}" for key in ("ready", "delayed", "leased", "dead")]
     click.echo("\nMessages:   " + ", ".join(counts))
     totals = [f"{stats[key]:,} {key}" for key in ("put", "acked", "expired", "dropped")]

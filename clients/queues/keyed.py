@@ -32,7 +32,7 @@ from .queue import AsyncQueue, _put_error
 
 
 class KeyedQueue:
-    """A queue, for the request with this digest. Needs cluster version 7."""
+    """A queue, for the request with this digest."""
 
     def __init__(self, queue: AsyncQueue, digest: bytes) -> None:
         self._queue = queue

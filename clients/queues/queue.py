@@ -417,18 +417,17 @@ class AsyncQueue(Named):
         1,000 and 1 MiB).
 
         To continue, pass the last one's id as `after`, until the list is empty. That message may be
-        gone by then. `after` needs cluster version 9.
+        gone by then.
         """
         return await self._peek(n, True, after=_parse_after(after))
 
     async def retrying(self, n: int = 100) -> list[PeekedMessage]:
         """Return `n` ready, delayed or leased messages that have failed before, the latest
-        `failure` first (at most 1,000 and 1 MiB). Needs cluster version 6."""
+        `failure` first (at most 1,000 and 1 MiB)."""
         return await self._peek(n, False, retrying=True)
 
     async def dead_causes(self) -> dict[str, int]:
-        """Count the dead letters by their 20 commonest causes, and the rest as "other". Needs
-        cluster version 6."""
+        """Count the dead letters by their 20 commonest causes, and the rest as "other"."""
         found = await self._request(CountCauses(self.name), CauseCounts, CauseCounts((), 0))
         counts = dict(found.counts)
         if found.other:
@@ -436,9 +435,9 @@ class AsyncQueue(Named):
         return counts
 
     async def discard(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
-        """Delete the dead letters with these ids and return their count. Needs cluster version 6.
+        """Delete the dead letters with these ids and return their count.
 
-        `discard(cause=…)` selects by a key of `dead_causes()`, and needs cluster version 9.
+        `discard(cause=…)` selects by a key of `dead_causes()`.
         """
         if cause is not None:
             _check_cause(cause, ids)
@@ -451,7 +450,7 @@ class AsyncQueue(Named):
     async def purge(self, *, dead: bool = False) -> int:
         """Delete all ready and delayed messages and return their count. Leased messages stay.
 
-        With `dead`, delete only the dead letters. That needs cluster version 4.
+        With `dead`, delete only the dead letters.
         """
         dead = check_flag("dead", dead)
         count, more = 0, True
@@ -604,7 +603,7 @@ class AsyncQueue(Named):
         return await self._apply_to_ids(EndDelays, ids)
 
     async def _may_hold(self, ids: list[int]) -> tuple[int, ...]:
-        """Takes up to 1,000 ids. Needs cluster version 8."""
+        """Takes up to 1,000 ids."""
         find = FindMessages(self.name, tuple(ids))
         found: FoundMessages = await self._request(find, FoundMessages, FoundMessages(()))
         return found.ids

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from ...protocols.queue.messages import Activity, GetActivity, QueueStats
+from ...protocols.queue.messages import Activity, GetActivity
 from ..errors import Busy
 from .diagnosis import Diagnosis, diagnose
 from .queue import AsyncQueue
 from .views import PeekedMessage
-
-OLDER_CLUSTER = (
-    "Workers, running jobs, groups and failures are unknown below cluster version 6. "
-    "Upgrade all nodes, and see 'coterie status'."
-)
 
 
 class Worker(msgspec.Struct):
@@ -52,11 +47,10 @@ class DeadCause(msgspec.Struct):
 
 
 class QueueReport(msgspec.Struct):
-    """The lists are bounded, with the worst first. If they are unknown, `missing` says why.
+    """The lists are bounded, with the worst first.
     With `outcomes_unknown`, the `jobs` may not have begun, and an ack does not mean success."""
 
     diagnosis: Diagnosis
-    missing: str = ""
     workers: list[Worker] = []
     more_workers: int = 0
     jobs: list[RunningJob] = []
@@ -65,9 +59,7 @@ class QueueReport(msgspec.Struct):
     outcomes_unknown: bool = False
 
 
-async def read_report(queue: AsyncQueue, stats: QueueStats) -> QueueReport:
-    if stats.idle is None:
-        return QueueReport(diagnose(stats), OLDER_CLUSTER)
+async def read_report(queue: AsyncQueue) -> QueueReport:
     activity: Activity = await queue._request(GetActivity(queue.name), Activity)
     causes = await queue.dead_causes() if activity.stats.dead else {}
     retried = await failed_messages(queue, 1) if activity.stats.failing else []

@@ -14,7 +14,7 @@ TARGETS_MAX = 1_024
 
 
 def keyed(channel: Channel, digest: bytes) -> Channel:
-    """Return a channel for one run of the request with this digest. Needs cluster version 7."""
+    """Return a channel for one run of the request with this digest."""
     return cast(Channel, _KeyedChannel(channel, digest))
 
 

@@ -127,7 +127,7 @@ class Counter:
         return outcomes if self._cache.cas(name, stored, version, ttl_s) else None
 
     def _ensure_expiry(self, name: str, ttl_s: float) -> None:
-        """A worker of 0.7 sets the expiry after its `cas`, and may have died in between."""
+        """A stored counter may lack its expiry, and would then hold its limit for ever."""
         with contextlib.suppress(KeyError):
             if self._cache.ttl(name) is None:
                 self._cache.touch(name, ttl_s)

@@ -92,7 +92,6 @@ class SessionManager:
         ttl_s = opened.ttl_us / 1e6
         sent_at = call.submitted_at
         session = Session(opened.session, ttl_s, sent_at, sent_at + LOST_AFTER * ttl_s)
-        session.cluster_version = opened.cluster_version
         if self._closing or session.is_lost(now):
             self._end(session, now)
         else:
@@ -188,7 +187,6 @@ class SessionManager:
         if not response.alive:
             self.lose(session, now)
             return False
-        session.cluster_version = max(session.cluster_version, response.cluster_version)
         if response.kept_alive and keepalive.renews:
             session.renew(keepalive.sent_at, LOST_AFTER)
         failures, tokens = dict(response.failures), dict(response.tokens)

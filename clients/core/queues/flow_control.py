@@ -351,7 +351,6 @@ class FlowControl:
         if notification.after > stream.known_token:
             self._change(stream, Event.LOSS)
             return
-        stream.queue.accepts_started = notification.accepts_started
         stream.queue.takeable = notification.takeable
         if new := [one for one in notification.deliveries if one.token > stream.known_token]:
             self._add_to_buffer(stream, new, now)

@@ -164,6 +164,9 @@ class Receivers:
         """Serve a stream's receivers from its buffer, and release what is left too long."""
         taken, stream.taken_directly = stream.taken_directly, 0
         wanted = stream.wanted or min(taken, 1)
+        oldest = stream.oldest()
+        if stream.receivers and oldest is not None and stream.has_waited_too_long(oldest, now):
+            self._discard(stream)
         while stream.buffer and stream.receivers and stream.has_room:
             if leases := self._take(stream, _batch_size(stream), now):
                 taken += len(leases)

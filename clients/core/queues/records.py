@@ -48,7 +48,6 @@ class QueueState(msgspec.Struct, eq=False):
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
     - `response_s`: how long the last declaration or settlement took, with its commit.
-    - `accepts_started`: the cluster version allows `Started`.
     - `takeable`: the leader's estimate of what a `Take` can get, plus this client's puts since.
       None: it gets nothing. `takes`: how many are in flight.
     - `client`: the id of the core that this belongs to.
@@ -80,7 +79,6 @@ class QueueState(msgspec.Struct, eq=False):
     lingering_since: float | None = None
     put_bytes: int = 0
     response_s: float = 0.0
-    accepts_started: bool = False
     takeable: int | None = None
     takes: int = 0
     client: int = 0
@@ -415,7 +413,7 @@ class Stream(msgspec.Struct, eq=False):
     - `confirming`: receivers that wait until the start of these messages is committed.
       `has_begun`: one such start has been.
     - `buffer`: the prefetch buffer, with `prefetch` as its target size. A worker thread may remove
-      a message at any time, if the queue `accepts_started`.
+      a message at any time.
     - `selector`: shares its room with other streams. Receivers are served only if it `has_room`.
       `is_watched`: the leader counts it as a worker even without credit.
       `is_spare`: see `ConsumerCredit`.
@@ -520,7 +518,11 @@ class Stream(msgspec.Struct, eq=False):
         oldest = self.oldest()
         if oldest is None or not self.prefetches:
             return oldest
-        return oldest if now - oldest.arrived_at > hold_s(self.queue.response_s) else None
+        return oldest if self.has_waited_too_long(oldest, now) else None
+
+    def has_waited_too_long(self, lease: Lease, now: float) -> bool:
+        """Whether a buffered message must not start, as its queue may have been paused since."""
+        return now - lease.arrived_at > hold_s(self.queue.response_s)
 
     def must_confirm(self, leases: Iterable[Lease], now: float) -> bool:
         """Whether the start of these messages must be committed before their handlers run."""

@@ -44,10 +44,12 @@ def prepare_start(
     stream = subscription.stream
     if stream is None or subscription.ended or subscription.client != core.client:
         return None
-    if not stream.queue.accepts_started or stream.prefetch < prefetch_min:
+    if stream.prefetch < prefetch_min:
         return None
     lease = stream.oldest()
     if lease is None or now >= lease.ttl_at or stream.must_confirm([lease], now + MARGIN_S):
+        return None
+    if stream.has_waited_too_long(lease, now):
         return None
     group = stream.queue.group
     if (endpoint := core.leader_of(group)) is None:

@@ -31,7 +31,6 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("active", "neutral", BUSY | {"ready": 9, "held": 9}),
         ("group backlog", "warn", BUSY | OLD | {"held": 9, "longest_us": MINUTE // 30}),
         ("blocked group", "warn", BUSY | OLD | {"held": 9, "longest_us": MINUTE // 6}),
-        ("blocked group", "warn", OLD | {"held": 9, "leased": 1, "idle": None}),
         ("no workers", "bad", {"ready": 4, "retrying": 4, "failing": True}),
         ("paused", "bad", OLD | {"paused": True, "full": "max_length"}),
         ("blocked group", "warn", WAITING | OLD | {"held": 8, "delayed": 1, "behind_delay": 8}),

@@ -455,7 +455,6 @@ def fast_worker(user):
     subscription = prefetching(user, auto_extend=True)
     subscription.stream.recent = FixedDemand(starts.PREFETCH_MIN)
     user.settle(user.take(subscription).result[0], ACK)
-    subscription.stream.queue.accepts_started = True
     return subscription
 
 
@@ -515,7 +514,7 @@ def test_nor_is_a_delivery_that_was_in_transit_during_a_freeze(cluster, user):
     late = stream.buffer.pop().delivery
     stream.buffer.clear()
     recall(cluster, user, stream)
-    delivered = Delivered("jobs", stream.number, 0, (late,), accepts_started=True)
+    delivered = Delivered("jobs", stream.number, 0, (late,))
     stream.known_token = late.token - 1
     user.queues.on_notification(delivered, user.now)
     assert stream.buffer
@@ -601,14 +600,14 @@ def test_a_call_times_out_only_by_the_time_that_its_client_ran(cluster, user, st
     assert ack.completed and get.completed
 
 
-@pytest.mark.parametrize("obstacle", ["version", "slow", "stopped", "fork", "lease", "ttl"])
+@pytest.mark.parametrize("obstacle", ["waited", "slow", "stopped", "fork", "lease", "ttl"])
 def test_what_prevents_a_direct_start(cluster, user, obstacle):
     fill(cluster, 100)
     subscription = fast_worker(user)
     stream = subscription.stream
     assert user.queues.prepare_start(subscription, user.now) is not None
     owner, field, value = {
-        "version": (stream.queue, "accepts_started", False),
+        "waited": (stream.buffer[0], "arrived_at", user.now - 1),
         "slow": (stream, "prefetch", 1),
         "stopped": (subscription, "ended", True),
         "fork": (subscription, "client", 1),

@@ -48,24 +48,23 @@ function rates(stats, series) {
   });
 }
 
-export function verdict({ diagnosis: { state, tone, sentence, next_step }, missing }) {
+export function verdict({ diagnosis: { state, tone, sentence, next_step } }) {
   return h(`section.card.verdict.${tone}`,
     h("h2", state[0].toUpperCase() + state.slice(1)),
     h("p.name", h("strong", escaped(sentence))),
-    h("p", next_step && `Next: ${next_step}`),
-    ui.note(missing));
+    h("p", next_step && `Next: ${next_step}`));
 }
 
 export function evidence(stats, report) {
-  const { missing, workers, more_workers, jobs, groups, dead_causes, outcomes_unknown } = report;
-  const series = { put: "In", acked: "Out", ...(!missing && !outcomes_unknown && { failed: "Failed" }) };
+  const { workers, more_workers, jobs, groups, dead_causes, outcomes_unknown } = report;
+  const series = { put: "In", acked: "Out", ...(!outcomes_unknown && { failed: "Failed" }) };
   const verb = outcomes_unknown ? "Held" : "Running";
   const list = (title, columns, rows) => ui.cardIf(rows.length, title, ui.table(columns, rows));
   return [
     h("div.halves",
       ui.card("Messages per second, since this page opened",
         chart("Rates", rates(stats, series), series)),
-      ui.card("Workers", ui.table(WORKERS, workers, missing ? "Unknown." : "No workers."),
+      ui.card("Workers", ui.table(WORKERS, workers, "No workers."),
         ui.note(workers.some(({ address }) => !address) && "One with no address may be gone."),
         ui.note(more_workers > 0 && `And ${number(more_workers)} more.`))),
     list("Blocked groups", GROUPS, groups),

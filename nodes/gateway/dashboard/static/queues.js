@@ -86,14 +86,14 @@ export async function queue(
     ["api/queue", "api/queue/why"].map((path) => call(path, { name })));
   const details = evidence(stats, report);
   const [next, dead, retried] = await Promise.all(
-    [peek(nextQuery), peek(deadQuery), report.missing ? { items: [] } : peek(retryQuery)]);
+    [peek(nextQuery), peek(deadQuery), peek(retryQuery)]);
   const noNext = stats.ready ? "The ready messages cannot be delivered yet." : "No message is ready.";
   const buttons = actions(stats, user);
   const retention = stats.settings.dead_retention;
   const deadColumns = [
     ...MESSAGES,
     ui.figure("Action", (message) =>
-      [buttons.redrive(message), " ", !report.missing && buttons.discard(message)]),
+      [buttons.redrive(message), " ", buttons.discard(message)]),
   ];
   const content = [
     ui.heading(name, state(report), buttons.pause, buttons.purge,
