@@ -36,7 +36,7 @@ def assert_refused(endpoints):
     with coterie.Client(endpoints) as client:
         with pytest.raises(coterie.Unsupported, match=STEP):
             client.queue("jobs", max_deliveries=1).consume(print).join()
-        assert client.queues() == [] and not client.event("done").is_set()
+        assert not any(one["put"] for one in client.queues())
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

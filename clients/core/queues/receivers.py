@@ -164,10 +164,8 @@ class Receivers:
         """Serve a stream's receivers from its buffer, and release what is left too long."""
         taken, stream.taken_directly = stream.taken_directly, 0
         wanted = stream.wanted or min(taken, 1)
-        oldest = stream.oldest()
-        if stream.receivers and oldest is not None and stream.has_waited_too_long(oldest, now):
-            self._discard(stream)
-        while stream.buffer and stream.receivers and stream.has_room:
+        stream.is_stale = stream.holds_stale_messages(now)
+        while stream.buffer and stream.receivers and stream.has_room and not stream.is_stale:
             if leases := self._take(stream, _batch_size(stream), now):
                 taken += len(leases)
                 wanted = max(wanted, len(leases))  # a nonblocking receiver has no credit
@@ -290,6 +288,7 @@ class Receivers:
 
     def _discard(self, stream: Stream) -> None:
         stream.stop_prefetch()
+        stream.is_stale = False
         with contextlib.suppress(IndexError):  # a thread took the last one
             while stream.buffer:
                 self._automatic.release(stream.buffer.pop().receipt)

@@ -413,7 +413,8 @@ class Stream(msgspec.Struct, eq=False):
     - `confirming`: receivers that wait until the start of these messages is committed.
       `has_begun`: one such start has been.
     - `buffer`: the prefetch buffer, with `prefetch` as its target size. A worker thread may remove
-      a message at any time.
+      a message at any time. `is_stale`: the buffer goes back to the queue once nothing is in
+      transit. Until then the stream serves no receiver, and has no credit.
     - `selector`: shares its room with other streams. Receivers are served only if it `has_room`.
       `is_watched`: the leader counts it as a worker even without credit.
       `is_spare`: see `ConsumerCredit`.
@@ -447,6 +448,7 @@ class Stream(msgspec.Struct, eq=False):
     is_watched: bool = False
     is_spare: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
+    is_stale: bool = False
     prefetch: int = 0
     taken_directly: int = 0
     """By worker threads, since the prefetch was last resized."""
@@ -473,6 +475,8 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def credit(self) -> int:
         """How many more messages the leader may lease to it."""
+        if self.is_stale:
+            return 0
         room = max(0, self.wanted + self.prefetch - len(self.buffer))
         return min(room, 1) if self.is_congested else room
 
@@ -518,10 +522,17 @@ class Stream(msgspec.Struct, eq=False):
         oldest = self.oldest()
         if oldest is None or not self.prefetches:
             return oldest
-        return oldest if self.has_waited_too_long(oldest, now) else None
+        return oldest if self._has_waited_too_long(oldest, now) else None
 
-    def has_waited_too_long(self, lease: Lease, now: float) -> bool:
-        """Whether a buffered message must not start, as its queue may have been paused since."""
+    def holds_stale_messages(self, now: float) -> bool:
+        """Whether the prefetched messages must not start, as the queue may have been paused since.
+        A selector's consumer asks for itself."""
+        oldest = self.oldest()
+        if oldest is None or not self.prefetches or self.selector is not None:
+            return False
+        return self._has_waited_too_long(oldest, now)
+
+    def _has_waited_too_long(self, lease: Lease, now: float) -> bool:
         return now - lease.arrived_at > hold_s(self.queue.response_s)
 
     def must_confirm(self, leases: Iterable[Lease], now: float) -> bool:

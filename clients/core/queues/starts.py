@@ -49,7 +49,7 @@ def prepare_start(
     lease = stream.oldest()
     if lease is None or now >= lease.ttl_at or stream.must_confirm([lease], now + MARGIN_S):
         return None
-    if stream.has_waited_too_long(lease, now):
+    if stream.holds_stale_messages(now):
         return None
     group = stream.queue.group
     if (endpoint := core.leader_of(group)) is None:

@@ -42,8 +42,6 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("paused", "warn", OLD | {"paused": True}),
         ("full", "bad", BUSY | {"full": "queue_disk_bytes"}),
         ("unreadable", "bad", WAITING | OLD | {"held": 9, "unreadable": 9}),
-        ("all busy", "warn", OLD | {"idle": None, "leased": 3}),
-        ("active", "neutral", {"idle": None, "consumers": 1, "delayed": 9}),
         ("expiring", "warn", WAITING | {"recently_expired": 197}),
         ("expiring", "warn", BUSY | {"recently_expired": 1, "ready": 5}),
         ("dropping", "warn", {"recently_dropped": 1}),

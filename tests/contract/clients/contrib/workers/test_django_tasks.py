@@ -1,7 +1,6 @@
 """What the backend for `django.tasks` does beyond `test_scenarios.py`."""
 
 import asyncio
-import dataclasses
 import re
 import signal
 import subprocess
@@ -179,11 +178,15 @@ def test_an_option_outside_options_is_refused(framework):
 
 @pytest.mark.parametrize("option", [{"time_limit": "5m"}, {"retries": -1}])
 def test_a_tasks_own_bad_option_is_refused_where_it_is_defined(site_on, framework, cluster, option):
+    from django import VERSION
+    from django.tasks import task
     from django.tasks.exceptions import InvalidTask
 
+    if VERSION < (6, 1):
+        pytest.skip("a task has no options of its own")
     site_on(cluster)
     with pytest.raises(InvalidTask, match=min(option)):
-        dataclasses.replace(framework.hold, **option)
+        task(**option)(framework.hold.func)
 
 
 def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
