@@ -14,14 +14,13 @@ import secrets
 import time
 
 from ...protocols.plugin import CONTROL
-from ...protocols.queue.messages import IDS_PER_OPERATION
 from ...protocols.replica.replica import Replica
 
 RISE = 10**10
 """The jump that needs no clock: 28 hours at 100,000 operations per second in one group."""
 
-PARTITION_NUMBER_MAX = 2**53 // IDS_PER_OPERATION
-"""Beyond it, readers of JSON would round message ids."""
+PARTITION_NUMBER_MAX = 2**39
+"""Message ids are 16,384 times larger, and must stay below 2^53 for JSON."""
 
 
 class Jump:

@@ -123,6 +123,14 @@ def test_a_silent_node_has_no_round_trip():
     assert "slow_link" in codes(observed(nodes, slow=frozenset("c")).diagnosis.problems)
 
 
+def test_different_stores_are_a_warning():
+    nodes = cluster()
+    for name, _, report in nodes:
+        report["process"]["store"] = {"url": f"redis://{name}"}
+    status = observed(nodes)
+    assert status.ok and codes(status.diagnosis.problems) == ["store"]
+
+
 def test_a_silent_node_keeps_its_row_of_queue_space():
     lines = queue_space(observed(cluster(silent="c"))).splitlines()
     assert lines[3].split() == ["c", "-", "-", "-"]
