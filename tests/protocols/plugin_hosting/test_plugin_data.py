@@ -298,6 +298,19 @@ def test_a_journal_that_cannot_be_read_is_resynced(damage):
     assert cluster.machine(node).total == 3
 
 
+def test_a_journal_with_a_gap_is_neither_saved_nor_replayed():
+    cluster = SlowDisks(code())
+    sell(cluster, 1)
+    for node in NODES:  # so that none can resync another
+        lose_entries(cluster, node)
+        fail_once(cluster, node)
+    sell(cluster, 2, turns=400)
+    save(cluster)
+    for node, engine in cluster.engines.items():
+        assert cluster.guest(node).data.has_gap() and cluster.machine(node) is None
+        assert engine.log.groups[1].snapshot is None
+
+
 def test_a_resync_stays_in_memory_until_a_snapshot_has_it():
     cluster = Engines(code(), digest_operations=4)
     cluster.machine(node := follower(cluster)).total = 100
