@@ -149,6 +149,15 @@ def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
     assert {"sync clients", "fork clients"} <= report["reached"].keys()
 
 
+def test_every_workload_makes_progress_or_sits_out_before_an_upgrade(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.1, "--nodes", 1, "--seed", 1, "--clients", 1,
+        "--upgrade-from", OLDEST, "--faults", "upgrade",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["cluster_versions"] == [OLDEST, CLUSTER_VERSION]
+
+
 def test_calls_on_the_direct_path_are_counted(cluster, tmp_path, monkeypatch):
     for name in ("read", "write"):  # So that they are restored.
         monkeypatch.setattr(DirectPath, name, getattr(DirectPath, name))

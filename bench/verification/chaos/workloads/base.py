@@ -18,6 +18,7 @@ import msgspec
 from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError
 from .....protocols.placement.ring import partition_of
+from .....protocols.versions import OLDEST
 from ...histories.history import Record, Value
 from ...histories.store_losses import Loss
 from ..log import Log
@@ -146,6 +147,8 @@ class Workload(ABC):
 
     finishes = False
     """Whether it has a final step."""
+    cluster_version = OLDEST
+    """It sits out the rounds that begin at a lower version, which would refuse its calls."""
     async_only = False
     shows_recovery = True
     """Whether its operations are so short that the first one after a fault times the recovery."""
