@@ -11,6 +11,7 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
+from coterie.nodes.monitoring.reasons import disk_full
 from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
 from coterie.protocols.raft.messages import Introduce
@@ -554,7 +555,8 @@ def test_full_disks_are_a_warning_until_they_are_a_majority():
     cluster = Cluster()
     cluster.run(0.2)
     nodes = cluster.reports()
-    nodes[0][2]["process"]["disk_full"] = True
+    health = msgspec.to_builtins([disk_full("node1")])
+    nodes[0][2]["process"] |= {"disk_full": True, "health": health}
     found = diagnosis_of(nodes, quorum=True)
     assert [p.code for p in found.problems] == ["disk_full"]
     assert (found.errors, found.tolerates) == ([], 0)
