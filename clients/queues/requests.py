@@ -66,8 +66,8 @@ def library_declaration(
 ) -> Declaration:
     """Declare what a library's user has `passed`, and the library's `defaults`.
 
-    The library may have stored both at cluster version 9. Such a value is not an operator's, so it
-    must not count as configured. `former` has further values of that kind.
+    The library may have stored both with `Declare` or `Configure`. Such a value is not an
+    operator's, so it must not count as configured. `former` has further such values.
     """
     check_mapping("defaults", defaults)
     own = settings_of(passed), settings_of(defaults)
