@@ -129,6 +129,7 @@ class Core:
             abandoned,
             source,
             self._on_leaders,
+            self._on_versions,
         )
 
         self._routes = routes = PartitionMap(nodes, discovery)
@@ -432,6 +433,12 @@ class Core:
                 self._backlog.on_room(endpoint, result.number, result.granted, now)
             elif type(result) is Failure:
                 self._backlog.reservations.on_failure(endpoint, sequence)
+
+    def _on_versions(self, endpoint: str, now: float) -> None:
+        """Send the requests that a partition's leader was not yet known to support."""
+        if endpoint in self.nodes.awaited_reports:
+            del self.nodes.awaited_reports[endpoint]
+            self._partitions.on_reconnected(endpoint, now)
 
     def _on_leaders(
         self, endpoint: str, led: Sequence[tuple[int, int, int]], count: int, now: float

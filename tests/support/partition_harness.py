@@ -138,7 +138,7 @@ class PartitionedCluster(Cluster):
         led, partitions = self._led(endpoint), self.partitions
         return Located(
             found.cluster, found.node, found.leader, found.term, found.log_time_us, found.members,
-            led=led, partitions=partitions,
+            led=led, partitions=partitions, supported=found.supported,
         )  # fmt: skip
 
     def _keepalive_response(self, request: RequestFrame[Any], keepalive: Any) -> Any:

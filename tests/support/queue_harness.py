@@ -246,7 +246,8 @@ class QueueCluster(PartitionedCluster):
             )
             for h in lease
         ]  # fmt: skip
-        return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries))
+        declared = self.table(row.queue).queues[row.queue].declared
+        return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries), declared=declared)
 
     def _notify(self, client: int, notification: Any) -> None:
         if not self.lose_notification(notification):

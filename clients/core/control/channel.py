@@ -64,6 +64,7 @@ class ControlChannel:
         abandoned: AbandonedCalls,
         source: random.Random,
         on_leaders: OnLeaders,
+        on_versions: Callable[[str, float], None],
     ) -> None:
         self._calls = calls
         self._sessions = sessions
@@ -76,6 +77,7 @@ class ControlChannel:
         self._abandoned = abandoned
         self._random = source
         self._on_leaders = on_leaders
+        self._on_versions = on_versions
         self._tick_at = NEVER
         self._last_contact_at = LONG_AGO
         self._suspected = False
@@ -174,6 +176,7 @@ class ControlChannel:
                 self._discovery.probe_new_members()
             elif self._watch.on_accepted(endpoint, sequence, now):
                 self._on_located(endpoint, result, now)
+            self._on_versions(endpoint, now)
             self._watch.extend(now)
         elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:
             self._on_keepalive(endpoint, sequence, keepalive, result, now)
