@@ -52,6 +52,7 @@ def test_no_shortage_deletes_one(monkeypatch, short):
     assert dead(env) == 10
 
 
+@pytest.mark.slow
 def test_a_queue_that_is_full_of_them_refuses_only_its_own_puts():
     env = Leader(memory_bytes=LIMIT)
     env.put(b"failed once", name="short")
@@ -69,6 +70,7 @@ def test_a_queue_that_is_full_of_them_refuses_only_its_own_puts():
     assert env.put(b"x").ids
 
 
+@pytest.mark.slow
 def test_a_failing_backlog_waits_on_disk_until_they_are_purged():
     env, backlog = Leader(memory_bytes=LIMIT), 6_000
     for _ in range(backlog // 100):
@@ -93,6 +95,16 @@ def test_a_smaller_follower_holds_the_backlog_back_too():
     assert consume(env, 1) == []
     env.plugin.on_message("node2", ReportShortage((), ()))
     assert consume(env, 1) == [b"x"]
+
+
+@pytest.mark.parametrize(("free", "delivered"), [(-24 * KIB, [b"x"]), (-64 * KIB, [])])
+def test_few_dead_letters_hold_a_backlog_back_only_once_no_memory_is_left(free, delivered):
+    env = Leader()
+    env.put(*[b"x"] * 30)
+    consume(env, 20, REJECTED)  # between the allowance and the reserve
+    shortage = Shortage(MEMORY, 64 * KIB, free=free, queue="other", bytes=64 * KIB)
+    env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+    assert consume(env, 1) == delivered
 
 
 @pytest.mark.parametrize(
