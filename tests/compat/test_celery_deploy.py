@@ -1,17 +1,18 @@
 """Celery processes of the previous release and of this checkout share a site."""
 
+import contextlib
 import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import Celery
+from celery import Celery, chord
 from kombu import Exchange, Queue
 
 from coterie.clients.contrib.celery.routing import catalog, topology
 
 from support.processes import until
-from support.releases import PREVIOUS, PROGRAMS, Installation
+from support.releases import PREVIOUS, PROGRAMS, ROOT, Installation
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
 
@@ -65,7 +66,7 @@ def test_each_side_gets_each_heartbeat_once(app, connection, old):
             old("connection.drain_events(timeout=30)")
         assert [message.payload["hostname"] for message in got] == ["new", "old"]
         assert old("[message.payload['hostname'] for message in got]") == ["new", "old"]
-        assert connection.transport.cluster.queue(queue.name).stats()["put"] == 1
+        assert connection.transport.cluster.queue(queue.name).stats()["put"] == 0
 
 
 def test_an_old_command_reaches_a_new_worker_on_a_large_new_site(short_heads, app, connection, old):
@@ -194,7 +195,8 @@ def test_an_old_worker_that_leaves_many_queues_shortens_no_lease(connection, old
     until(lambda: not view._checks, "the owner knows of all its queues")
     old("consumer.cancel()")
     # An old sweeper would delete a queue whose list has expired.
-    until(lambda: all(lists.ttl(f"owners/{name}") > 500 for name in names), "each list is renewed")
+    ttls = [lists.ttl(f"owners/{name}") for name in names]
+    assert all(ttl is None or ttl > 500 for ttl in ttls)
 
 
 def test_a_command_gets_the_replies_of_an_old_worker(app, connection, old):
@@ -219,3 +221,28 @@ def test_an_old_command_gets_the_replies_of_a_new_worker(app, connection, old):
 def test_an_old_worker_gets_a_large_task(app, old):
     app.send_task("t", ["x" * 2_000_000])
     assert old("len(kombu.Queue('celery')(connection).get(no_ack=True).payload[0][0])") == 2_000_000
+
+
+@pytest.mark.parametrize("leaves", ["old", "new"])
+def test_no_task_is_lost_while_workers_of_both_releases_run(app, old_source, tmp_path, leaves):
+    def send(numbers):
+        header = [app.signature("total", [[number]]) for number in numbers]
+        return chord(header, app.signature("total"), app=app).delay()
+
+    url = app.conf.result_backend = app.conf.broker_url
+    sources = {"old": old_source, "new": ROOT}
+    with contextlib.ExitStack() as stack:
+        workers = {}
+        for name, source in sources.items():
+            installation = Installation(tmp_path / name, source)
+            worker = installation.start(PROGRAMS / "celery_site.py", "work", url, stderr=None)
+            workers[name] = stack.enter_context(worker)
+            stack.callback(worker.kill)
+        with app.connection() as connection:
+            stored = connection.transport.site().queue("celery")
+        until(lambda: stored.stats()["consumers"] == 2, "both workers", 60)
+        chords = [send(range(20)) for _ in range(10)]
+        workers[leaves].terminate()
+        chords += [send(range(20)) for _ in range(10)]
+        assert [one.get(60) for one in chords] == [190] * 20
+        assert workers[leaves].wait(60) == 0

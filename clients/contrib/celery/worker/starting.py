@@ -114,6 +114,8 @@ class _Children:
         return self._apply(*args, **options)
 
     def _has_free_process(self) -> bool:
+        if not self._worker.pool.active:  # The worker is stopping.
+            return False
         if len(self._running) >= self._worker.pool.num_processes:
             # A pool that drops a task, as at a reconnect, calls nothing.
             self._running = {one for one in self._running if one in state.reserved_requests}
