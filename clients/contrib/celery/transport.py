@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from importlib.metadata import version
 from typing import Any
+from urllib.parse import unquote
 
 from kombu.transport import base, virtual
 from kombu.utils import json
@@ -615,9 +616,10 @@ class Transport(virtual.Transport):
 
     def site(self) -> Cluster:
         """Return what the URL and the options select, without connecting."""
-        cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
+        cluster = cluster_at(url := ";".join(self.client.alt) or self.client.hostname)
         require_encryption("broker_use_ssl", self.client.ssl, cluster)
-        if self.client.virtual_host not in (None, "", "/"):  # Sites would share their queues.
+        # Sites would share their queues. When kombu moves on to the next URL, it sets its path.
+        if str(self.client.virtual_host or "/") not in f"{unquote(url)}/":
             raise ValueError(
                 "coterie has no virtual hosts; give broker_vhost as the URL's namespace"
             )
