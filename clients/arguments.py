@@ -67,10 +67,6 @@ def check_string(what: str, text: object, next_step: str) -> None:
         raise WrongType(f"{what} must be a string, not {text!r:.100}; {next_step}")
 
 
-def check_names(method: str, what: str, names: object) -> None:
-    check_many(method, what, names)
-
-
 def check_many(method: str, what: str, items: object) -> None:
     """Refuse one item in place of several. A string would be split into its characters."""
     is_iterable = isinstance(items, Iterable) or hasattr(items, "__getitem__")

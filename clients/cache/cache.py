@@ -31,9 +31,9 @@ from ..arguments import (
     Duration,
     check_flag,
     check_integer,
+    check_many,
     check_mapping,
     check_name,
-    check_names,
     check_string,
 )
 from ..codecs import Codec, encoder_of
@@ -197,7 +197,7 @@ class AsyncCache(Named):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
-        check_names("get_many", "keys", keys)
+        check_many("get_many", "keys", keys)
         if self._wanted:
             await self._declare(self._wanted)
         distinct = list(dict.fromkeys(keys))
@@ -339,7 +339,7 @@ class AsyncCache(Named):
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
-        check_names("delete_many", "keys", keys)
+        check_many("delete_many", "keys", keys)
         deletes = await self._map(
             lambda key: mesi.Delete(self.name, key), list(dict.fromkeys(keys))
         )

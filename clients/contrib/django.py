@@ -15,7 +15,7 @@ from django.conf import settings  # type: ignore[import-untyped]
 from django.core.cache.backends import base  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
-from ..arguments import check_names
+from ..arguments import check_many
 from ..errors import TRANSIENT_ERRORS
 from .connection import CACHE_OPTIONS, CLIENT_OPTIONS
 from .lock_expiry import LockExpiry
@@ -115,7 +115,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
             return default
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        check_names("get_many", "keys", keys)
+        check_many("get_many", "keys", keys)
         given = {self._key(key, version): key for key in keys}
         try:
             return {given[key]: value for key, value in self._cache.get_many(given).items()}
@@ -187,7 +187,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     @_none_in_outage
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
-        check_names("delete_many", "keys", keys)
+        check_many("delete_many", "keys", keys)
         return self._cache.delete_many([self._key(key, version) for key in keys])
 
     @_none_in_outage

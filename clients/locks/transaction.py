@@ -36,8 +36,8 @@ from ..arguments import (
     Duration,
     check_flag,
     check_integer,
+    check_many,
     check_name,
-    check_names,
     refuse_awaitable,
     timeout_limit,
 )
@@ -133,7 +133,7 @@ class AsyncTransaction:
 
         Raises the errors of `lock`, and ValueError if a lock would need an upgrade.
         """
-        check_names("lock_all", "names", names)
+        check_many("lock_all", "names", names)
         shared = check_flag("shared", shared)
         # Iterate on the caller's thread: a generator may use this client.
         wanted: list[str] = []

@@ -705,6 +705,20 @@ def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
     assert len(credit_updates(cluster)) < 6, "credit is renewed by the handful"
 
 
+@pytest.mark.parametrize("wanted", [1, 100])
+def test_a_blocked_consumer_gives_back_its_prefetch_and_keeps_the_order(cluster, wanted) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 310)
+    subscription = iteration("jobs")
+    drive(user, subscription, 300, 0.002)
+    stale = {lease.delivery.token for lease in subscription.stream.buffer}
+    user.now += 0.5  # without a turn of its loop
+    receiver = user.get("jobs", wanted, subscription=subscription)
+    user.pass_time(0.2)
+    assert bodies(receiver) == [b"%d" % n for n in range(300, 310)][:wanted]
+    assert stale and not stale & {lease.delivery.token for lease in receiver.result}
+
+
 def slow_link(user: QueueClient, delay_s: float) -> Callable[[float], None]:
     """Keep every request `delay_s` on its way. Return a function that lets time pass."""
     on_the_way: deque[tuple[float, str, bytes]] = deque()

@@ -16,9 +16,10 @@ import pytest
 import coterie
 
 from support.clusters import new_cluster
+from support.processes import coterie as command
 from support.processes import holds_for, until
 from support.worker_jobs import Options
-from support.worker_sites import MODULES, framework_of, sites
+from support.worker_sites import MODULES, framework_of, sites, url_of
 
 pytestmark = pytest.mark.slow
 
@@ -275,6 +276,25 @@ def test_a_value_that_redis_ignores_fails_no_send(site_on, framework, cluster):
     sent = [site.app.send("count", [(1,)], **options)[0] for options in framework.ODD_OPTIONS]
     with site.worker():
         assert site.app.results(sent) == [1] * len(sent)
+
+
+@scenario(celery="its guide has rules of its own")
+def test_the_rules_in_the_manual_suffice(site_on, framework, tmp_path):
+    with new_cluster(1, keys=True) as cluster:
+        site = site_on(cluster, f"keys={cluster.keys}")
+        own_caches = framework.RESULTS.removesuffix(".results")
+        rules = f"queue:{site.namespace}.*:write", f"cache:{site.namespace}.{own_caches}.*:write"
+        key, allowed = tmp_path / "shop.key", [f"--allow={rule}" for rule in rules]
+        access = "--endpoints", cluster.endpoints[0], "--keys", cluster.keys
+        assert (
+            command("user", "add", "shop", "--out", key, *allowed, *access, cwd=tmp_path).returncode
+            == 0
+        )
+        site.options = Options(url_of(cluster, f"{site.namespace}?keys={key}"))
+        sent = site.app.send("fail_once", [(1,)])
+        with site.worker():
+            site.until(acked=1, failed=1)
+        assert site.app.results(sent) == [1]
 
 
 def operations_of(cluster):
