@@ -35,7 +35,7 @@ GET_MAX = 1_000
 """Messages returned per receive."""
 
 EXPIRES_UNSEEN = (
-    "the message expires within its delay; ttl counts from the put, so add the delay to it"
+    "the message expires within its delay; ttl counts from the put, so you must add the delay to it"
 )
 
 ON_FULL: dict[str, int] = {"reject": REJECT, "drop_oldest": DROP_OLDEST, "block": BLOCK}

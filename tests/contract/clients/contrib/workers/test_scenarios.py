@@ -286,10 +286,8 @@ def test_the_rules_in_the_manual_suffice(site_on, framework, tmp_path):
         rules = f"queue:{site.namespace}.*:write", f"cache:{site.namespace}.{own_caches}.*:write"
         key, allowed = tmp_path / "shop.key", [f"--allow={rule}" for rule in rules]
         access = "--endpoints", cluster.endpoints[0], "--keys", cluster.keys
-        assert (
-            command("user", "add", "shop", "--out", key, *allowed, *access, cwd=tmp_path).returncode
-            == 0
-        )
+        added = command("user", "add", "shop", "--out", key, *allowed, *access, cwd=tmp_path)
+        assert added.returncode == 0, added.stderr
         site.options = Options(url_of(cluster, f"{site.namespace}?keys={key}"))
         sent = site.app.send("fail_once", [(1,)])
         with site.worker():
