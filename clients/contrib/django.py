@@ -301,8 +301,9 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
 
         connection, scope = self._cache.connection, self._cache.lock_scope
-        store = connection.cache({"name": f"{scope}-locks"})
-        expiry = LockExpiry(store, valid_name(f"{scope}/{self.make_key(key, version)}"))
+        _, expiries, breaker = connection.cache({"name": f"{scope}-locks"})
+        name = valid_name(f"{scope}/{self.make_key(key, version)}")
+        expiry = LockExpiry(expiries, name, breaker.call)
         guard = connection.lock_breaker(f"{scope}/").call
         return RedisStyleLock(
             self.client, expiry, timeout, blocking, blocking_timeout, thread_local, guard

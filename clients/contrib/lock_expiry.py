@@ -6,12 +6,14 @@ gets the coterie lock next also waits until that key is gone or empty.
 
 from __future__ import annotations
 
+import operator
 import time
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
+from ..cache.cache import Cache
 from ..cache.requests import TTL_MAX_S
 from ..runtime.clock import now
-from .connection import GuardedCache
 
 POLL_S = 0.1
 """Only the first waiter polls. The others wait for the coterie lock, which it holds."""
@@ -21,10 +23,11 @@ RELEASED_TTL_S = 1.0
 
 
 class LockExpiry(NamedTuple):
-    """The key `name` in a cache that evicts nothing."""
+    """The key `name` in a cache that evicts nothing. Each call goes through `guard`."""
 
-    store: GuardedCache
+    cache: Cache
     name: str
+    guard: Callable[..., Any] = operator.call
 
     def is_pending(self) -> bool:
         return bool(self._read()[0])
@@ -62,12 +65,12 @@ class LockExpiry(NamedTuple):
 
     def _read(self) -> tuple[bytes, int]:
         try:
-            entry = self.store.breaker.call(self.store.cache.get_with_meta, self.name)
+            entry = self.guard(self.cache.get_with_meta, self.name)
         except KeyError:
             return b"", 0
         return entry.value, entry.version
 
     def _write(self, value: bytes, version: int, ttl_s: float) -> bool:
         ttl_s = max(1e-6, min(ttl_s, TTL_MAX_S))
-        written = self.store.breaker.call(self.store.cache.cas, self.name, value, version, ttl_s)
+        written = self.guard(self.cache.cas, self.name, value, version, ttl_s)
         return written is not None

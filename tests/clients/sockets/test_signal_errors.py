@@ -16,6 +16,7 @@ import pytest
 
 from coterie.bus.signals import is_from_signal
 from coterie.clients.contrib.celery.broker.delivery import Wakeup
+from coterie.clients.contrib.lock_expiry import LockExpiry
 from coterie.clients.contrib.redis_lock import RedisStyleLock
 from coterie.clients.runtime import direct
 
@@ -107,7 +108,9 @@ LOCKS = {
     "lock": lambda client, name: client.lock(name, timeout=30),
     "rlock": lambda client, name: client.rlock(name),
     "semaphore": lambda client, name: client.semaphore(name),
-    "redis": lambda client, name: RedisStyleLock(client, name, None, True, 30, True),
+    "redis": lambda client, name: RedisStyleLock(
+        client, LockExpiry(client.cache("locks"), name), None, True, 30, True
+    ),
 }
 
 

@@ -16,6 +16,7 @@ import pytest
 
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
+from coterie.clients.contrib.lock_expiry import LockExpiry
 from coterie.clients.contrib.redis_lock import RedisStyleLock
 from coterie.clients.core.records import Call
 from coterie.clients.core.sending.outbox import UNRESERVED
@@ -121,7 +122,9 @@ HOLDERS = {
     "rlock": lambda client, name: client.rlock(name),
     "condition": lambda client, name: client.condition(client.lock(name)),
     "semaphore": lambda client, name: client.semaphore(name),
-    "redis": lambda client, name: RedisStyleLock(client, name, 600, True, None, True),
+    "redis": lambda client, name: RedisStyleLock(
+        client, LockExpiry(client.cache("locks"), name), 600, True, None, True
+    ),
 }
 
 
@@ -182,7 +185,7 @@ def test_a_guarded_method_acts_like_any_other(client, name):
 
 @pytest.mark.slow
 def test_ctrl_c_leaves_no_redis_style_lock_held(client, name):
-    lock = RedisStyleLock(client, name, None, True, None, True)
+    lock = RedisStyleLock(client, LockExpiry(client.cache("locks"), name), None, True, None, True)
     check_ctrl_c(client, lock, lambda: not lock.locked())
 
 
