@@ -79,10 +79,13 @@ def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, 
     until(lambda: works(cache.lock("l").locked), "recovery of the locks")
 
 
-def test_locks_work_while_only_the_cache_is_down(cluster, monkeypatch):
-    """As when a Redis store fails."""
+def test_locks_work_while_only_the_sites_cache_is_down(cluster, monkeypatch):
+    """Locks, and the cache of their timeouts, have their own breakers."""
+    real_get = connection.AsyncCache.get
 
-    async def get(*_):
+    async def get(self, key):
+        if self.name.endswith("-locks"):
+            return await real_get(self, key)
         raise coterie.Unavailable("the store does not answer")
 
     cache = django_cache(cluster, TIMEOUT=29)
