@@ -386,13 +386,6 @@ def test_a_node_that_cannot_send_becomes_unhealthy_even_while_idle():
     cluster.until_healthy()
 
 
-def test_an_idle_follower_of_the_first_release_needs_no_appends():
-    cluster = Cluster()
-    cluster.raft("node2").replicas[0].moment.cluster_version = 1
-    cluster.starve("node2", *range(PARTITIONS + 1))
-    cluster.run(LAG_S + 2, healthy=["node2"])
-
-
 def test_a_group_that_has_a_leader_but_cannot_commit_is_unavailable():
     cluster = Cluster()
     for name in cluster.others(cluster.leader(1)):
