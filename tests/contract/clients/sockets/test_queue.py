@@ -407,7 +407,7 @@ def test_invalid_arguments_are_refused_before_sending(
         {"delay": float("nan")},
     ]  # fmt: skip
     for more in refused:
-        with pytest.raises(ValueError, match=r"must|has|not"):
+        with pytest.raises(ValueError, match=r"must|has|not|add the delay"):
             q.put(b"a", **more)
     with pytest.raises(TypeError):
         q.put_many([b"a"], speed=3)  # type: ignore[call-arg]
@@ -416,7 +416,7 @@ def test_invalid_arguments_are_refused_before_sending(
     with pytest.raises(coterie.TooLarge):
         q.put(b"a", headers={"x": "y" * 20_000})
     for settings in ({"visibility": 0}, {"max_deliveries": 0}, {"max_length": 0}, {"on_full": "?"}):
-        with pytest.raises(ValueError, match=r"must|has|not"):
+        with pytest.raises(ValueError, match=r"must|has|not|add the delay"):
             client.queue("fine", **settings)  # type: ignore[arg-type]
     for bad_name in ("", ".", "..", "a\nb", "x" * 256):
         with pytest.raises(coterie.BadName):
