@@ -11,6 +11,7 @@ import threading
 import pytest
 
 import coterie
+from coterie.protocols.queue.messages import QueueSettings
 
 from support import full_disks
 from support.full_disks import BACKLOG, CONSUMED, KEPT, LATE, WAIT_S
@@ -136,7 +137,8 @@ class Load(threading.Thread):
     def __init__(self, client):
         super().__init__(daemon=True)
         self._client = client
-        self._queue = client.queue("load", visibility=5)
+        self._queue = client.queue("load")
+        self._queue._impl._defaults = QueueSettings(visibility_us=5_000_000)  # as 0.8 declares it
         self._stopping = threading.Event()
         self._token = 0
         self._cached, self._put, self._received = {}, set(), set()

@@ -17,7 +17,9 @@ import msgspec
 
 from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError
+from .....clients.queues.queue import AsyncQueue
 from .....protocols.placement.ring import partition_of
+from .....protocols.queue.messages import QueueSettings
 from .....protocols.versions import OLDEST
 from ...histories.history import Record, Value
 from ...histories.store_losses import Loss
@@ -66,6 +68,13 @@ class Work:
         """When the task's turn ends. A forking client runs the same task again later."""
         self._ending = ending
         self._numbers = itertools.count(1)
+
+    def queue(self, name: str, visibility_s: float, max_deliveries: int = 20) -> AsyncQueue:
+        """In a run that upgrades, declare it as a client of the previous release does."""
+        queue = self.client.queue(name, visibility=visibility_s, max_deliveries=max_deliveries)
+        if self.config.mix.upgrades:
+            queue._defaults = QueueSettings(round(visibility_s * 1e6), max_deliveries)
+        return queue
 
     @property
     def running(self) -> bool:

@@ -70,7 +70,7 @@ class Jobs:
     def __init__(self, work: Work) -> None:
         self._work = work
         self._key = f"chaos/{work.config.name}/{work.config.round}"
-        self._queue = work.client.queue(self._key, visibility=VISIBILITY_S)
+        self._queue = work.queue(self._key, VISIBILITY_S)
         self._messages = self._queue.messages(auto_extend=True)
 
     async def run(self) -> None:

@@ -95,8 +95,7 @@ def _key(work: Work) -> str:
 
 
 def _queue(work: Work) -> Any:
-    client: Any = work.client
-    return client.queue(_key(work), visibility=VISIBILITY_S)
+    return work.queue(_key(work), VISIBILITY_S)
 
 
 async def _needs_backlog(work: Work) -> bool:

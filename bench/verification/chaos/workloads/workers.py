@@ -59,7 +59,7 @@ class WorkersWorkload(Workload):
             if not work.running:
                 return
             name = f"chaos/{work.config.name}/{work.config.round}/{cycle}"
-            queue = work.client.queue(name, visibility=visibility, max_deliveries=1_000)
+            queue = work.queue(name, visibility, max_deliveries=1_000)
             with contextlib.suppress(CoterieError):
                 await _run_cycle(work, queue, aimed=cycle % 2 == 0)
             with contextlib.suppress(CoterieError):
