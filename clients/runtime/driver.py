@@ -338,7 +338,7 @@ class Driver:
         forks.check()
         self._post(timers.call_later, self.loop, delay_s, step)
 
-    def _post(self, step: Callable[..., None], *args: object) -> None:
+    def _post(self, step: Callable[..., object], *args: object) -> None:
         if (loop := self.loop) is not None:
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(step, *args)

@@ -10,8 +10,7 @@ from coterie.nodes import identity
 from coterie.nodes.storage.disk import DirectoryInUse, FileDisk
 from coterie.nodes.storage.migration.confirmation import UpgradeUnconfirmed, check_directory
 from coterie.nodes.storage.snapshots import CorruptSnapshot
-from coterie.protocols.migration.peers import check_peer
-from coterie.protocols.versions import CLUSTER, OLDEST
+from coterie.protocols.versions import CLUSTER, OLDEST, check_peer
 
 from support.releases import FIXTURES, PREVIOUS, RELEASES
 

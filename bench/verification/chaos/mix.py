@@ -91,7 +91,7 @@ def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
     pinned = {name: value for name, value in pinned.items() if value is not None}
     older = source.randrange(OLDEST, CLUSTER_VERSION)
     upgrades = source.random() < 0.5 or must_upgrade
-    drawn = {
+    drawn: dict[str, Any] = {
         "first_version": older if upgrades else CLUSTER_VERSION,
         "keys": source.random() < 0.5,
         "delay_s": source.choice((0.0, 0.0, 0.0, 0.002, 0.02, 0.075)),

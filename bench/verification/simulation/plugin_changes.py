@@ -95,8 +95,6 @@ class PluginChanges:
 
     def _compact(self) -> Steps:
         """Each running replica must be able to drop its log, and to empty a full journal."""
-        if not self._has_journals():
-            return
         usual, self._waits_for = self._waits_for, "a plugin holds back a log or fills its journal"
         for node in list(self._cluster.nodes.values()):
             engine = node.engine

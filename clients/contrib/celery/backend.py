@@ -374,7 +374,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         def record() -> bytes:
             fields = {name: value for name, value in vars(request).items() if name in PART_FIELDS}
             outcome = {"state": state, "result": self.encode_result(result, state)}
-            return ensure_bytes(self.encode({"request": fields, "cancels": cancels, **outcome}))
+            encoded = self.encode({"request": fields, "cancels": cancels, **outcome})
+            return bytes(ensure_bytes(encoded))
 
         store = partial(self._end_part, request, state, result, cancels)
         try:

@@ -6,6 +6,8 @@ Sometimes it has been given up by then.
 
 from __future__ import annotations
 
+from typing import Any
+
 from .....clients.queues.queue import OTHER_CAUSES, AsyncQueue
 from .....nodes.gateway.queue_settings import replace_settings
 from .....nodes.storage.bodies import file_name
@@ -83,7 +85,7 @@ class QueueOperator:
         elif self._process.chance(0.5):
             await queue.purge(dead=True)
         else:
-            given = {"dead_retention": self._random.choice((None, 1e-6, 1.0))}
+            given: dict[str, Any] = {"dead_retention": self._random.choice((None, 1e-6, 1.0))}
             is_current = self._process.chance(0.5)
             await (queue.configure(**given) if is_current else replace_settings(queue, given))
 
