@@ -128,6 +128,7 @@ def test_a_worker_that_has_stalled_starts_no_job_that_another_has_taken(site_on,
     site.app.send("count", [(number,) for number in range(3)])
     with site.worker() as worker:
         until(lambda: site.lines("started"), "the long job")
+        holds_for(0.5, lambda: not site.lines("done"))  # while it prefetches
         os.killpg(worker.pid, signal.SIGSTOP)
         for _ in range(4):
             site.queue.get(timeout=30).ack()
