@@ -203,9 +203,9 @@ def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
     assert cluster.locks() == {}
 
 
-@pytest.mark.parametrize(("version", "known", "claims"), [(9, 9, 1), (10, 9, 2), (10, 10, 2)])
+@pytest.mark.parametrize(("version", "known", "waits"), [(9, 9, 1), (10, 9, 2), (10, 10, 2)])
 def test_requests_have_their_own_claims_from_version_10(
-    version: int, known: int, claims: int
+    version: int, known: int, waits: int
 ) -> None:
     """That also holds at a node that has not learnt of the upgrade yet."""
     cluster = UpgradedCluster(version)
@@ -215,12 +215,12 @@ def test_requests_have_their_own_claims_from_version_10(
 
     async def run() -> None:
         await proxy.open_session(ALICE, 30.0, "web")
-        both = [proxy.acquire(ALICE, "a", False, 0, one) for one in (b"first", b"second")]
-        assert both[0]._shared is not both[1]._shared
-        await both[0].granted(60.0)
+        CoreClient(cluster, 2).acquire("a")
+        for request_id in (b"first", b"second"):
+            proxy.acquire(ALICE, "a", False, 0, request_id)
 
     asyncio.run(run())
-    assert cluster.locks() == {"a": claims}
+    assert cluster.locks() == {"a": 1 + waits}
 
 
 @pytest.mark.parametrize(("shared", "attempts"), [(False, gateway.ATTEMPTS), (True, 1)])
