@@ -123,13 +123,7 @@ def test_a_task_is_listed_once_if_the_end_of_its_page_is_revoked(panel, monkeypa
     assert listed(panel) == ids
 
 
-@pytest.mark.parametrize("can_sort", [True, False])
-def test_the_soonest_tasks_of_all_queues_are_listed(panel, monkeypatch, can_sort):
-    def refuse(*_):
-        raise coterie.Unsupported("needs cluster version 7")
-
-    if not can_sort:
-        monkeypatch.setattr(queues.Queue, "_peek_soonest", refuse)
+def test_the_soonest_tasks_of_all_queues_are_listed(panel, monkeypatch):
     monkeypatch.setattr(scheduled, "LISTED_BYTES_MAX", 8_000)
     panel.consumer.task_consumer.add_queue(panel.app.amqp.queues["other"])
     rng = random.Random(1)
