@@ -26,9 +26,9 @@ def queue(client, name):
     return queue
 
 
-def nobody_else_gets_it(queue):
+def nobody_else_gets_it(queue, seconds=2 * LEASE_S):
     with pytest.raises(coterie.Empty):
-        queue.get(timeout=2 * LEASE_S)
+        queue.get(timeout=seconds)
 
 
 def test_a_block_keeps_its_message(queue):
@@ -40,7 +40,7 @@ def test_a_block_keeps_its_message(queue):
 @pytest.mark.slow
 def test_a_block_that_begins_late_keeps_its_message(queue):
     message = queue.get_many(5, timeout=5)[0]
-    time.sleep(0.7 * LEASE_S)
+    nobody_else_gets_it(queue, 0.7 * LEASE_S)
     with message:
         nobody_else_gets_it(queue)
 
@@ -72,8 +72,9 @@ def test_an_async_block_and_an_async_loop_keep_their_messages(cluster, queue):
 @pytest.mark.slow
 def test_a_loop_keeps_a_message_that_it_has_passed_on(queue):
     def work(message):
+        first_lease_ends = time.monotonic() + 2 * LEASE_S
         try:
-            time.sleep(2 * LEASE_S)
+            until(lambda: time.monotonic() > first_lease_ends, "the end of the first lease")
             message.ack()
         finally:
             messages.close()
@@ -173,7 +174,7 @@ def held_worker(request, cluster, queue):
 @pytest.mark.slow
 def test_a_worker_starts_nothing_in_a_pause(queue, held_worker):
     queue.pause()
-    time.sleep(LEASE_S / 2)
+    nobody_else_gets_it(queue, LEASE_S / 2)
     print(file=held_worker.stdin, flush=True)
     until(lambda: not queue.stats()["leased"], "the worker to hold nothing")
     queue.purge()

@@ -389,7 +389,8 @@ def test_an_async_task_that_was_prefetched_does_not_start_in_a_pause(broker, que
     async def pause():
         await eventually(lambda: queue.stats()["leased"] == 2, "the prefetch")
         queue.pause()
-        await asyncio.sleep(0.2)  # Until then, a delivery shows that the queue runs.
+        with pytest.raises(coterie.Empty):  # A recent delivery shows that the queue runs.
+            await asyncio.to_thread(queue.get, timeout=0.2)
 
     @broker.task("note")
     async def note():
