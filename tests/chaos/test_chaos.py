@@ -149,7 +149,7 @@ def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
     assert {"sync clients", "fork clients"} <= report["reached"].keys()
 
 
-def test_every_workload_makes_progress_or_sits_out_before_an_upgrade(tmp_path):
+def test_every_workload_makes_progress_before_an_upgrade(tmp_path):
     code, report, output = chaos(
         tmp_path, "--minutes", 0.1, "--nodes", 1, "--seed", 1, "--clients", 1,
         "--upgrade-from", OLDEST, "--faults", "upgrade",

@@ -20,7 +20,6 @@ from .....clients.errors import CoterieError
 from .....clients.queues.queue import AsyncQueue
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import QueueSettings
-from .....protocols.versions import OLDEST
 from ...histories.history import Record, Value
 from ...histories.store_losses import Loss
 from ..log import Log
@@ -73,7 +72,8 @@ class Work:
         """In a run that upgrades, declare it as a client of the previous release does."""
         queue = self.client.queue(name, visibility=visibility_s, max_deliveries=max_deliveries)
         if self.config.mix.upgrades:
-            queue._defaults = QueueSettings(round(visibility_s * 1e6), max_deliveries)
+            inner: AsyncQueue = getattr(queue, "_impl", queue)  # a sync queue wraps one
+            inner._defaults = QueueSettings(round(visibility_s * 1e6), max_deliveries)
         return queue
 
     @property
@@ -156,8 +156,6 @@ class Workload(ABC):
 
     finishes = False
     """Whether it has a final step."""
-    cluster_version = OLDEST
-    """It sits out the rounds that begin at a lower version, which would refuse its calls."""
     async_only = False
     shows_recovery = True
     """Whether its operations are so short that the first one after a fault times the recovery."""

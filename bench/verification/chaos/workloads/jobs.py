@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from .....clients.core.queues import prefetch
 from .....clients.errors import CoterieError, Empty, StaleLease
 from .....clients.queues.message import AsyncMessage
-from .....protocols.features import QUEUE_SETTINGS
 from ...histories.history import Record, by_key
 from ...histories.jobs import check_jobs
 from ...histories.store_losses import Loss
@@ -42,7 +41,6 @@ AUDIT_POLLS = 60
 
 
 class JobsWorkload(Workload):
-    cluster_version = QUEUE_SETTINGS
     async_only = True
 
     async def work(self, work: Work) -> None:

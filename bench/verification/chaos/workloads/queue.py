@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from .....clients.errors import CoterieError, Empty
-from .....protocols.features import QUEUE_SETTINGS
 from ...histories.history import Record, by_key
 from ...histories.queues import check_queue
 from ...histories.store_losses import Loss
@@ -40,7 +39,6 @@ times what a partition keeps in memory."""
 
 
 class QueueWorkload(Workload):
-    cluster_version = QUEUE_SETTINGS
     finishes = True
 
     async def work(self, work: Work) -> None:

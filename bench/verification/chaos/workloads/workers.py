@@ -25,7 +25,6 @@ from .....clients.errors import CoterieError, Empty
 from .....clients.queues.acks import UNCONFIRMED_MAX, UnconfirmedAcks
 from .....clients.queues.queue import AsyncQueue
 from .....clients.sync import Client
-from .....protocols.features import QUEUE_SETTINGS
 from ...histories.history import Record
 from ...histories.queues import Violation
 from ...histories.store_losses import Loss
@@ -47,7 +46,6 @@ CAUGHT = b"caught"
 
 
 class WorkersWorkload(Workload):
-    cluster_version = QUEUE_SETTINGS
     async_only = True
     shows_recovery = False  # A cycle takes about 10 s, even without faults.
 
