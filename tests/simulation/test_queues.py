@@ -64,7 +64,9 @@ def test_prefetched_jobs_survive_a_long_outage() -> None:
     assert any(outages)
 
 
-@pytest.mark.parametrize("path", ["full_of_dead_letters", "outranked_setting"])
+@pytest.mark.parametrize(
+    "path", ["full_of_dead_letters", "outranked_setting", "swept_queue", "spared_queue"]
+)
 def test_the_rules_of_dead_letters_and_settings_hold_under_faults(path: str) -> None:
     for _, sim in zip(range(20), runs(1), strict=False):
         sim.scenario.squeezes = True

@@ -69,6 +69,8 @@ PATHS = {
     "packed_record": "a node had packed the records of waiting or dead messages",
     "full_of_dead_letters": "a queue refused a put because its dead letters filled a node",
     "outranked_setting": "a configured setting outranked the one that a program passed",
+    "swept_queue": "a queue was deleted on the condition that it was empty",
+    "spared_queue": "a message kept its queue from a deletion on that condition",
     "sealed_note": "a dead letter's reason had gone to disk",
     "body_compaction": "a sparse body file was rewritten",
     "body_repair": "a node copied a body file from its peers",

@@ -1,5 +1,5 @@
 """Deploys, an operator and another program change the settings of a queue, and a model checks
-which values are in force.
+which values are in force. A sweep deletes the queue if it is empty.
 
 The queue belongs to one process, whose steps do not overlap. After a step that fails, the outcome
 is unknown, so the process goes on with a new queue.
@@ -7,6 +7,7 @@ is unknown, so the process goes on with a new queue.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from .....protocols.placement.ring import partition_of
@@ -23,6 +24,7 @@ class SettingsUser:
         self._process = process
         self._queues = 0
         self._is_known = False
+        self._messages = 0
         self._passed: dict[str, int] = {}
         self._configured: dict[str, int] = {}
 
@@ -33,10 +35,10 @@ class SettingsUser:
     async def step(self) -> None:
         if not self._is_known:
             self._queues += 1
-            self._passed, self._configured = {}, {}
+            self._passed, self._configured, self._messages = {}, {}, 0
         self._is_known, source = False, self._process.random
-        change = source.choice((self._deploy, self._configure, self._reset, self._recreate))
-        await change(source.choice(list(DEFAULTS)), source.choice(VALUES))
+        changes = (self._deploy, self._configure, self._reset, self._recreate, self._sweep)
+        await source.choice(changes)(source.choice(list(DEFAULTS)), source.choice(VALUES))
         await self._check()
         self._is_known = True
 
@@ -61,14 +63,40 @@ class SettingsUser:
             "queue", Declare(self._name, QueueSettings(max_deliveries=value)), group
         )
         self._configured = {} if value == DEFAULTS["max_deliveries"] else {"max_deliveries": value}
+        self._messages = 0
         await self._put()
+
+    async def _sweep(self, setting: str, value: int) -> None:
+        """Celery's sweep deletes the queue if it is empty, while a sender may be putting to it."""
+        process = self._process
+        queue = process.client.queue(self._name)
+        if process.chance(0.5):
+            await queue.purge()
+            self._messages = 0
+        was_empty, is_racing = not self._messages, process.chance(0.5)
+        steps = [queue._delete_if_empty, self._put] if is_racing else [queue._delete_if_empty]
+        process.random.shuffle(steps)
+        outcomes = await asyncio.gather(*(step() for step in steps), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+        is_deleted = any(outcomes)
+        if is_deleted != was_empty and not (is_racing and was_empty):
+            raise Violation(f"{self._name}: {is_deleted=}, although {was_empty=}")
+        process.reach("swept_queue" if is_deleted else "spared_queue")
+        if is_deleted:
+            self._configured = {}
+            await self._put()
 
     async def _put(self) -> None:
         passed: dict[str, Any] = self._passed
         await self._process.client.queue(self._name, **passed).put(b"")
+        self._messages += 1
 
     async def _check(self) -> None:
         stats = await self._process.client.queue(self._name).stats()
+        if stats["ready"] != self._messages:
+            raise Violation(f"{self._name} has {stats['ready']} of {self._messages} messages")
         found = {setting: stats["settings"][setting] for setting in DEFAULTS}
         expected = DEFAULTS | self._passed | self._configured
         if (found, sorted(stats["configured"])) != (expected, sorted(self._configured)):
