@@ -12,6 +12,7 @@ import inspect
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
@@ -49,12 +50,21 @@ LOOPS_MAX = 10_000
 RetryDelay: TypeAlias = Duration | Sequence[Duration] | None
 
 
+def _end_extensions_on_drop(messages: list[AsyncMessage]) -> None:
+    for message in messages:
+        message._lease.receipt.is_used = weakref.ref(message)
+
+
 class AsyncMessages:
     """An iterator over a queue. Several tasks may share it."""
 
-    def __init__(self, inbox: Inbox, subscription: Subscription) -> None:
+    def __init__(
+        self, inbox: Inbox, subscription: Subscription, until_dropped: bool = False
+    ) -> None:
         self._inbox = inbox
         self._subscription = subscription
+        self._until_dropped = until_dropped
+        """Whether a lease's extensions also end when the program drops its message."""
         channel = inbox.channel
         self._driver = channel.driver
         self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
@@ -65,7 +75,8 @@ class AsyncMessages:
     def __aiter__(self) -> AsyncMessages:
         if len(self._latest) >= LOOPS_MAX:
             self._latest.clear()
-        self._latest[self._inbox.caller()] = None
+        if self._until_dropped:
+            self._latest[self._inbox.caller()] = None
         return self
 
     async def __anext__(self) -> AsyncMessage:
@@ -95,6 +106,8 @@ class AsyncMessages:
                 previous.is_used = reference
         if caller in self._latest:
             self._latest[caller] = messages[0]._lease.receipt
+        if self._until_dropped:
+            _end_extensions_on_drop(messages)
         return messages[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
@@ -107,7 +120,10 @@ class AsyncMessages:
             sub.name, sub.defaults, n, wait_of(True, timeout), self._driver.now
         )
         receiver.subscription = sub
-        return await self._inbox.receive(receiver)
+        messages: list[AsyncMessage] = await self._inbox.receive(receiver)
+        if self._until_dropped:
+            _end_extensions_on_drop(messages)
+        return messages
 
     async def close(self) -> None:
         """End the iteration, release prefetched messages and wait for unconfirmed acks. Received

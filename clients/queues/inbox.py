@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import weakref
 from itertools import islice
 from typing import Any
 
@@ -94,7 +93,6 @@ class Inbox:
             caller = self.caller()
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)
-                lease.receipt.is_used = weakref.ref(message)
                 messages.append(message)
                 unacked[lease.receipt] = caller
             while len(unacked) > UNACKED_MAX:

@@ -9,6 +9,7 @@ message that the loop has skipped would stay leased until the next one arrives, 
 
 from __future__ import annotations
 
+import asyncio
 import math
 import sys
 import weakref
@@ -35,14 +36,16 @@ class RunningBlocks(ClientState):
     def after_fork(self) -> None:
         self._entered: deque[weakref.ref[Any]] = deque()
         self._report_at = -math.inf
+        self._timer_loop: asyncio.AbstractEventLoop | None = None
+        """An async client can move to a new loop, and the timer ends with the old one."""
 
     def add(self, message: object, lease: Lease) -> None:
         self._entered.append(weakref.ref(message))
-        now = self._driver.now()
+        now, loop = self._driver.now(), self._driver.loop
         delay_s = min(REPORT_S, max(0.0, lease.expires_at - now) / 4)
-        if not now < self._report_at <= now + delay_s:
+        if loop is not self._timer_loop or not now < self._report_at <= now + delay_s:
             self._driver.call_later(delay_s + TIMER_ERROR_S, self._report)
-            self._report_at = now + delay_s
+            self._report_at, self._timer_loop = now + delay_s, loop
 
     def _report(self) -> None:
         for _ in range(len(self._entered)):

@@ -299,12 +299,16 @@ class AsyncQueue(Named):
     def __aiter__(self) -> AsyncMessages:
         return aiter(self.messages())
 
-    def messages(self, *, auto_extend: bool = True) -> AsyncMessages:
+    def messages(self, *, auto_extend: bool | None = None) -> AsyncMessages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        With `auto_extend`, each lease is renewed until its message is settled or dropped.
+        Each lease is renewed until its message is settled or dropped. With `auto_extend=True`, only
+        settling ends that. With False, only a `with` block renews a lease.
         """
-        return self._subscribe(auto_extend)
+        if auto_extend is not None:
+            return self._subscribe(auto_extend)
+        subscription = Subscription(self.name, self._defaults, auto_extend=True)
+        return AsyncMessages(self._inbox, subscription, until_dropped=True)
 
     def consume(
         self,
@@ -514,6 +518,9 @@ class AsyncQueue(Named):
         for message in messages:
             if not hasattr(message, "_lease"):  # It may be wrapped.
                 raise TypeError(f"{message!r:.100} has no lease; pass messages that get returned")
+        for message in messages:
+            if message._refusal is not None:
+                await message._refuse_as_noted()
         await self._channel.run(partial(ack_all, self._channel.driver, messages))
 
     async def stats(self) -> dict[str, Any]:
@@ -721,12 +728,13 @@ class Queue:
     def __iter__(self) -> Messages:
         return iter(self.messages())
 
-    def messages(self, *, auto_extend: bool = True) -> Messages:
+    def messages(self, *, auto_extend: bool | None = None) -> Messages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        With `auto_extend`, each lease is renewed until its message is settled or dropped.
+        Each lease is renewed until its message is settled or dropped. With `auto_extend=True`, only
+        settling ends that. With False, only a `with` block renews a lease.
         """
-        return Messages(self._impl._subscribe(auto_extend))
+        return Messages(self._impl.messages(auto_extend=auto_extend))
 
     def consume(
         self,

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import itertools
 import signal
 import subprocess
 import sys
@@ -114,6 +115,55 @@ def test_a_dropped_message_is_delivered_again(queue):
     assert next(messages).deliveries == 1
     messages.close()
     assert queue.get(timeout=30).deliveries == 2
+
+
+@pytest.mark.slow
+def test_auto_extend_keeps_a_batch_while_it_waits_for_its_next_message(queue):
+    late_put = threading.Timer(2 * LEASE_S, queue.put, [b"late job"])
+    late_put.start()
+    batch = list(itertools.islice(queue.messages(auto_extend=True), 2))
+    late_put.join()
+    assert [message.body for message in batch] == [b"job", b"late job"]
+
+
+@pytest.mark.slow
+def test_auto_extend_keeps_a_dropped_message_until_task_done(queue):
+    messages = queue.messages(auto_extend=True)
+    assert next(messages).body == b"job"
+    nobody_else_gets_it(queue)
+    queue.task_done()
+
+
+@pytest.mark.slow
+def test_a_block_keeps_its_message_in_the_next_event_loop(cluster, queue):
+    client = cluster.async_client()
+    jobs = client.queue(queue.name)
+
+    async def short_job():
+        await jobs.put(b"long job")
+        async with await jobs.get(timeout=5):
+            pass
+
+    async def long_job():
+        async with client, await jobs.get(timeout=5):
+            await asyncio.to_thread(nobody_else_gets_it, queue)
+
+    asyncio.run(short_job())
+    asyncio.run(long_job())
+
+
+def test_ack_many_acks_no_message_that_was_refused_without_await(cluster, queue):
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = client.queue(queue.name)
+            await jobs.put(b"good job")
+            refused, good = await jobs.get(timeout=5), await jobs.get(timeout=5)
+            refused.reject("bad job").close()
+            with pytest.raises(coterie.StaleLease):
+                await jobs.ack_many([refused, good])
+
+    asyncio.run(main())
+    assert (queue.stats()["dead"], queue.stats()["acked"]) == (1, 1)
 
 
 def test_a_program_can_opt_out_of_the_extensions(queue):
