@@ -2,13 +2,15 @@
 
 Programs make an event per job and never clear it, so a full table must forget some. Forgetting the
 oldest would let one such program push out another's only event, such as `migrated`. So the table
-forgets the events of the commonest prefixes first. It looks only at its older half, so that each
-event outlasts `EVENTS_MAX // 2` others, whatever its name.
+forgets the events of the commonest prefixes first. Random ids have no common prefix, but a common
+length. The table looks only at its older half, so that each event outlasts `EVENTS_MAX // 2`
+others, whatever its name.
 """
 
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from itertools import islice
 
 from ..limits.names import Prefixes, prefix_of
@@ -43,5 +45,11 @@ class KeptEvents:
         if len(self.names) <= EVENTS_MAX:
             return []
         names, counts = self.names, self._prefixes.counts
-        older_half = islice(names, EVENTS_MAX // 2)
-        return heapq.nlargest(FORGET_STEP, older_half, key=lambda name: counts[names[name]])
+        older_half = list(islice(names, EVENTS_MAX // 2))
+        forms = dict.fromkeys([(len(name), names[name]) for name in older_half])
+        prefixes_by_length = Counter([length for length, _ in forms])
+
+        def similar_names(name: str) -> int:
+            return max(counts[names[name]], prefixes_by_length[len(name)])
+
+        return heapq.nlargest(FORGET_STEP, older_half, key=similar_names)

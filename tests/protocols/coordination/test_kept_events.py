@@ -1,5 +1,8 @@
 """An event outlives its sessions, and a full table forgets the events of jobs."""
 
+import random
+import string
+
 import pytest
 
 from coterie.protocols.coordination import kept_events, names
@@ -60,6 +63,14 @@ def test_an_event_per_job_fills_no_table_and_pushes_out_no_other(events, monkeyp
     assert len(events.table.store.kept_events.names) <= EVENTS_MAX
     assert events.is_set("migrated") and not events.is_set("job-0")
     assert all(map(events.is_set, jobs(200 - EVENTS_MAX // 2, 200)))
+
+
+def test_events_that_are_named_by_random_ids_push_out_no_other(events):
+    draw = random.Random(0).choices
+    ids = ["".join(draw(string.ascii_letters, k=21)) for _ in range(200)]
+    others = ["migrated", "deploy/web", "deploy/workers"]
+    events.set(*others, *ids)
+    assert all(map(events.is_set, others)) and not events.is_set(ids[0])
 
 
 def test_the_newer_half_stays_although_its_prefix_is_the_commonest(events):
