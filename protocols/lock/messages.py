@@ -263,12 +263,15 @@ class Withdraw(Operation, frozen=True, tag=24):
     wait: int
 
 
+@since(10, "token")
 @declare(permission=ADMIN)
 class ForceRelease(Operation, frozen=True, tag=25):
     """Revoke a lock from up to 1,000 holders; repeat for more. Returns `ForceReleased`. The holders
-    get `RevokeNotification`, and waiters are granted."""
+    get `RevokeNotification`, and waiters are granted. With a `token`, it revokes nothing unless the
+    holders have that one."""
 
     name: str
+    token: int = 0
 
 
 class ForceReleased(Result, frozen=True, tag=26):

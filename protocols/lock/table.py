@@ -518,6 +518,8 @@ class LockTable:
     def _force(self, moment: Moment, operation: ForceRelease) -> Result:
         name, name_of = operation.name, self._sessions.name_of
         holders = list(islice(self.index.holders.get(name, {}).values(), STEP))
+        if operation.token and any(claim.token != operation.token for claim in holders):
+            return ForceReleased(())
         for claim in holders:
             self._granter.drop(claim, "forced")
             owner = self.index.owners.get(claim.owner)

@@ -11,6 +11,7 @@ import msgspec
 
 from ....clients.core.core import Call
 from ....clients.errors import LockLost, Unavailable, expect
+from ....protocols import features
 from ....protocols.lock.claims import Claim
 from ....protocols.lock.deadlock import owner_id
 from ....protocols.lock.granting import STEP
@@ -34,6 +35,9 @@ EDGES_PER_LOCK = 6
 
 class LockListing(Listing):
     sort: Literal["name", "waiters", "age"] = "name"
+
+
+_CHANGED_HANDS = "the lock has changed hands, so it was not released; check it again"
 
 
 class LockQuery(Named):
@@ -207,16 +211,21 @@ class LockViews:
     @view("POST /api/lock/release")
     async def release(self, query: ReleaseQuery, request: Request) -> Affected:
         """Release a lock by force."""
+        token = 0
         if query.token is not msgspec.UNSET:
             found = await self._cluster.lock(query.name)
-            if [lock.token for lock in found.locks] != [query.token]:
-                raise LockLost("the lock has changed hands, so it was not released; check it again")
+            if not query.token or [lock.token for lock in found.locks] != [query.token]:
+                raise LockLost(_CHANGED_HANDS)
+            if self._cluster.supports(features.CHECKED_FORCE):
+                token = query.token  # The lock may change hands before the release too.
         channel = self._cluster.channel(request)
         count, revoked = 0, STEP
         while revoked == STEP:  # one command revokes at most this many
-            result = await channel.request(Call("lock", ForceRelease(query.name)))
+            result = await channel.request(Call("lock", ForceRelease(query.name, token)))
             revoked = len(expect(result, ForceReleased).holders)
             count += revoked
+        if token and not count:
+            raise LockLost(_CHANGED_HANDS)
         return Affected(count)
 
     def _victims(self, rights: Rights) -> list[Victim]:

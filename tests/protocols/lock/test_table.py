@@ -159,6 +159,17 @@ def test_the_status_of_a_watched_grant_ignores_the_others_of_its_batch(group: Co
     assert group.locks.wait_state(moment, session, -granted.grant - 1) is not None
 
 
+def test_a_forced_release_with_a_token_spares_the_next_holder(group: ControlGroup) -> None:
+    first, second, admin = group.open(1), group.open(2), group.open(3)
+    seen = group.request(first, Acquire("x"))
+    group.request(first, Release("x", seen.grant))
+    current = group.request(second, Acquire("x"))
+    assert not group.request(admin, ForceRelease("x", token=seen.token)).holders
+    assert "x" in group.locks.index.holders
+    assert len(group.request(admin, ForceRelease("x", token=current.token)).holders) == 1
+    assert not group.locks.index.holders
+
+
 def test_a_transaction_learns_what_was_taken_from_it(group: ControlGroup) -> None:
     session, other = group.open(1), group.open(2)
     transaction = group.request(session, BeginTransaction()).transaction
