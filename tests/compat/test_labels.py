@@ -49,7 +49,7 @@ LABELS = {
         Inspected Expire Stepped Resolve Saved Report Reported Get GetMany WriteBack Owned
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
-        - DeleteSettings DropSettings ListHolders VolatileRoom
+        - DeleteSettings DropSettings ListHolders VolatileRoom Evict
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

@@ -30,6 +30,7 @@ from ..messages import (
 from ..quotas import Quotas
 from ..state.table import Row, memory_needed
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
+from .ceilings import Ceilings
 from .embedded import QUERIES_S
 from .settings_participant import SettingsParticipant
 from .volatile import VolatileBackend
@@ -50,6 +51,7 @@ class Router(Backend):
         self._machine = home.machine
         self._memory = memory
         self._quotas = quotas
+        self._ceilings = Ceilings(home)
         self._admitted: dict[tuple[int, int], tuple[str, int]] = {}
         self._admitted_keys: dict[IdempotencyKey | None, None] = {}
         self._held: dict[str, list[Write]] = {}
@@ -177,6 +179,8 @@ class Router(Backend):
         if repeat and (repeat in self._admitted_keys or write.recorded(self._machine)):
             return None
         refusal = self._quotas.admit(write.request, cache, more)
+        if refusal is not None and self._ceilings.admit(cache, more):
+            return None
         if refusal is None:
             self._admitted[write.identity] = cache, more
             if repeat:
@@ -199,6 +203,7 @@ class Router(Backend):
                     self.write(write)
         self.volatile.propose_writes()
         self.durable.propose_writes()
+        self._ceilings.propose()
 
     # Timers and I/O
 

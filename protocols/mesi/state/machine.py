@@ -40,6 +40,7 @@ from ..messages import (
     Delete,
     DeleteSettings,
     DropSettings,
+    Evict,
     Expire,
     Increment,
     Incremented,
@@ -162,6 +163,7 @@ class CacheMachine(StateMachine):
             Touch: self._touch,
             Clear: self._clear,
             Expire: self._expire,
+            Evict: self._evict,
             Resolve: self._resolve,
             Saved: self._saved,
             Configure: self._configure,
@@ -432,6 +434,14 @@ class CacheMachine(StateMachine):
                 self._remove((cache, key))
                 count += 1
         return Processed(count)
+
+    def _evict(self, moment: Moment, operation: Evict) -> Result:
+        table = self.tables.get(operation.cache)
+        if table is None or not self.share_of(operation.cache):
+            return Processed(0)
+        count = len(table.rows)
+        self.shrink(operation.cache, operation.memory)
+        return Processed(count - len(table.rows))
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
         has_reserve = moment.supports(rules.RESERVES)

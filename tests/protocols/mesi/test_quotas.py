@@ -43,6 +43,47 @@ def test_whoever_fills_the_memory_is_refused_first(node, kind):
     assert not memory.proposed
 
 
+def evicting_cache_on_a_full_node(node="n1"):
+    """The cache "pages" has ten rows in partition 1, far less than its `max_bytes`."""
+    cluster, memory = limited(node)
+    cluster.call(1, Configure("pages", durable=True, max_bytes=3 * LIMIT, partitions=3))
+    for n in range(10):
+        assert cluster.call(1, Set("pages", f"old{n}", bytes(2_000))).done
+    assert fill(cluster).code is Code.FULL
+    return cluster, memory
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
+def test_a_cache_with_max_bytes_evicts_its_own_rows_on_a_full_node(node):
+    cluster, _ = evicting_cache_on_a_full_node(node)
+    tables = cluster.logs[1].machine.tables
+    others, before = tables["results"].memory, tables["pages"].memory
+    for n in range(50):
+        assert cluster.call(1, Set("pages", f"new{n}", bytes(2_000))).done
+    assert "new49" in tables["pages"].rows and "old0" not in tables["pages"].rows
+    assert 0.8 * before < tables["pages"].memory < 1.2 * before
+    assert tables["results"].memory == others
+
+
+def test_a_burst_on_a_full_node_leaves_an_evicting_cache_no_larger():
+    cluster, _ = evicting_cache_on_a_full_node()
+    for n in range(50):
+        cluster.send(1, Set("pages", f"new{n}", bytes(2_000)))
+    cluster.run(0.2)
+    assert 8 <= cluster.call(1, Size("pages")).count <= 12
+
+
+def test_one_large_write_on_a_full_node_does_not_empty_an_evicting_cache():
+    cluster, _ = evicting_cache_on_a_full_node()
+    assert cluster.call(1, Set("pages", "large", bytes(20_000))).code is Code.FULL
+    assert cluster.call(1, Size("pages")).count == 10
+
+
+def test_a_partition_with_nothing_to_evict_uses_the_reserve():
+    cluster, _ = evicting_cache_on_a_full_node()
+    assert cluster.call(2, Set("pages", "session", bytes(3_000))).done
+
+
 def test_writes_in_flight_count_towards_an_allowance():
     cluster, _ = limited()
     fill(cluster)
