@@ -24,12 +24,14 @@ PLACEHOLDER = "has a placeholder that was not replaced; give the value itself"
 _PLACEHOLDER = re.compile(
     r"""
       \$\{[A-Za-z_][^{}]*\} | \$\([A-Za-z_][\w ./-]*\) | \{\{[\w .|"'()-]+\}\} | %\(\w+\)s
-    | ^(?: \$[A-Za-z_]\w* | %\w+% )$
+    | ^(?: \$(?: [A-Z_][A-Z0-9_]* | [a-z_][a-z0-9_]* | [a-z]*(?:[A-Z][a-z]+)+ ) | %\w+% )$
     | # Random passwords have these characters too, so the rest counts only as a whole part.
       (?<![^\s:/@=,._-]) (?: \$[A-Z_][A-Z0-9_]{2,} | <[A-Za-z][\w -]{2,}> ) (?![^\s:/@,&._-])
     """,
     re.VERBOSE,
 )
+_RANDOM = re.compile(r"[!#^$|`(){}<>]")
+"""Beside a placeholder, these show that it is a chance part of a random password."""
 _NUMBER = r"(?:[0-9][0-9_]{0,24}(?:\.[0-9]*)?|\.[0-9]+)"
 _UNITS_S = {
     name: seconds
@@ -65,7 +67,8 @@ def clean(text: str) -> str:
 
 def has_placeholder(text: str) -> bool:
     """Whether a shell or a template should have replaced a part, such as ${TOKEN} or {{ name }}."""
-    return _PLACEHOLDER.search(clean(text)) is not None
+    rest, count = _PLACEHOLDER.subn("", clean(text))
+    return count > 0 and _RANDOM.search(rest) is None
 
 
 def items(text: str) -> list[str]:

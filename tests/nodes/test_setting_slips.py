@@ -11,6 +11,8 @@ PLACEHOLDERS = [
     "${COTERIE_SECRET_TOKEN}",
     "${COTERIE_SECRET_TOKEN:-x}",
     "$COTERIE_SECRET_TOKEN",
+    "$coterie_secret_token",
+    "$CoterieSecretToken",
     "$(COTERIE_SECRET_TOKEN)",
     "{{vault_secret_token}}",
     "%COTERIE_SECRET_TOKEN%",
@@ -58,7 +60,15 @@ def test_a_placeholder_in_a_store_url_is_refused_without_showing_the_url(passwor
 
 
 @pytest.mark.parametrize(
-    "token", ["k9$Qx{7}<ab>%zz%Lm3", "$2b$12$KIXQJQ5vZ1u0", "a$ABCdef1234567890"]
+    "token",
+    [
+        "k9$Qx{7}<ab>%zz%Lm3",
+        "$2b$12$KIXQJQ5vZ1u0",
+        "a$ABCdef1234567890",
+        "$Goak6JuA4Xrg3Bs",
+        "8i$(a5-)57b*n678ednuh@02g&ejp^-!",
+        "@IOc1ys%!6BWhsQrk%yTUzpB*@$OQ8X6",
+    ],
 )
 def test_a_random_token_is_no_placeholder(token):
     assert configured(http_token=token).http_token == token
