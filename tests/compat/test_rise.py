@@ -168,6 +168,29 @@ def test_an_empty_node_does_not_join_an_older_cluster(release, install, nodes):
     until(nodes.replicated, "the refill by the release", WAIT_S)
 
 
+@pytest.mark.parametrize("release", [OLDER[0], OLDER[-1]])
+def test_the_flag_on_one_node_stops_no_node_of_the_older_release(release, install, nodes):
+    old = install("old", old=True)
+    start_all(nodes, old)
+    until(nodes.replicated, "bootstrap", WAIT_S)
+    refusal = nodes.refusal(0, install("confirmed", COTERIE_FINISH_UPGRADE="yes"))
+    assert f"runs cluster version {RELEASES[release]}" in refusal
+
+    # The directory stays confirmed. Its node now starts first, and wins every election.
+    eager = install("eager", COTERIE_ELECTION_TIMEOUT="20-40", COTERIE_HEARTBEAT="5")
+    for n in (1, 2):
+        nodes.kill(n)
+    nodes.start(0, eager)
+    until(lambda: nodes.problems(0) != ["silent"], "the lone node", WAIT_S)
+    nodes.start(1, old)
+    assert nodes.processes[0].wait(WAIT_S) == 76
+    for n in (0, 1):
+        nodes.kill(n)
+
+    start_all(nodes, old)
+    until(nodes.replicated, "the older release", WAIT_S)
+
+
 @pytest.mark.parametrize("release", [OLDER[-1]])
 def test_an_unfinished_upgrade_to_the_latest_release_is_named(release, install, nodes, tmp_path):
     """The operator forgot 'upgrade finish' with 0.8. The other nodes keep serving meanwhile."""

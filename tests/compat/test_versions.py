@@ -262,6 +262,17 @@ def test_a_cluster_below_the_oldest_version_appends_no_command_until_it_has_rise
     assert cluster.versions() == versions_of_commands == {NEW}
 
 
+def test_a_leader_does_not_raise_a_majority_of_older_nodes_to_the_oldest_version(monkeypatch):
+    cluster = Engines(NEW, NEW, OLD)
+    follower = "n1" if cluster.leader(group=0) == "n0" else "n0"
+    cluster.start(follower, OLD)
+    cluster.run()
+    assert cluster.leader(group=0) not in (follower, "n2")
+    monkeypatch.setattr(upgrades, "OLDEST", NEW)
+    cluster.run()
+    assert cluster.versions() == {OLD} and not cluster.stops
+
+
 def test_a_replica_refuses_an_upgrade_it_does_not_support():
     replica = assembly.replicas_of(builtin()).make(1)
     with pytest.raises(UnsupportedVersion, match=r"queue version 1, .* at version 9"):
