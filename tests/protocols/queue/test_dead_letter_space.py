@@ -71,6 +71,19 @@ def test_a_queue_that_is_full_of_them_refuses_only_its_own_puts():
 
 
 @pytest.mark.slow
+def test_dead_letters_that_fit_in_the_reserve_refuse_no_put():
+    env = Leader()
+    for _ in range(20):
+        env.put(*[b"x"] * 100)
+        consume(env, 100, REJECTED)
+    usage = env.table.queues["q"].store.usage
+    limit = 8 * (usage.fixed + usage.resident + 16 * KIB)
+    shortage = Shortage(MEMORY, limit, free=limit // 10, queue="other", bytes=limit // 2)
+    env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+    assert env.put(b"x").ids
+
+
+@pytest.mark.slow
 def test_a_failing_backlog_waits_on_disk_until_they_are_purged():
     env, backlog = Leader(memory_bytes=LIMIT), 6_000
     for _ in range(backlog // 100):
