@@ -98,7 +98,7 @@ def test_each_settlement_has_its_own_outcome(run):
     async def test(queue):
         await queue.put_many([b""] * 3)
         a, b, c = await queue.get_many(3)
-        tasks = [asyncio.create_task(one) for one in (a.ack(), b.ack(), b.nack(), c.reject())]
+        tasks = [asyncio.create_task(one) for one in (a.ack(), b.ack(), b.ack(), c.reject())]
         await asyncio.sleep(0)
         assert len(a._lease.queue.settlements) == 1
         tasks[0].cancel()
