@@ -92,6 +92,11 @@ def any_queue_settings(world):
     )
 
 
+def some_settings(world):
+    pick = world.random.choice
+    return queue.SomeSettings(max_deliveries=pick([None, 1, 2]), max_length=pick([None, 0, 4]))
+
+
 def any_user(world):
     pick = world.random.choice
     return User(pick("abc"), any_rules(world), False, pick(["", "key"]), pick([b"", b"token"]))
@@ -116,6 +121,9 @@ FIELDS = {
     "id": lambda world: world.random.choice([0, *world.replica.machines["_users"].by_id]),
     "client_endpoint": any_name, "peer_endpoint": any_name, "publish_endpoint": any_name,
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
+    (queue.ConfigureSettings, "settings"): some_settings, "reset": one_of((), ("max_length",)),
+    "declaration": lambda world: queue.Declaration(some_settings(world), some_settings(world)),
+    (queue.Put, "expects"): one_of(0, 0, 0, 0, 2),
     (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),
     (queue.ResolveByCause, "causes"): one_of((), ("rejected",), ("refused", "lease expired")),
     (queue.Put, "rows"): several(any_row, 4),

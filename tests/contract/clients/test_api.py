@@ -26,7 +26,7 @@ SIGNATURES = {
     "Client.run": "(self, function, *, attempts=10)",
     "Client.semaphore": "(self, name, value=1)",
     "Client.bounded_semaphore": "(self, name, value=1)",
-    "Client.event": "(self, name, *, durable=False)",
+    "Client.event": "(self, name, *, durable=None)",
     "Client.barrier": "(self, name, parties, *, timeout=None)",
     "Client.condition": "(self, lock, name=None)",
     "Client.election": "(self, name)",
