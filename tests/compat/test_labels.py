@@ -41,7 +41,7 @@ LABELS = {
         GiveUpBodies Started Take Taken SettleNamed Discard CountCauses CauseCounts
         GetActivity Activity ReportBusy EndDelays
         StoredRange RecordLeases RecordedLeases WatchQueues Offers Offered DropDeadLetters
-        FindMessages FoundMessages ResolveByCause
+        FindMessages FoundMessages ResolveByCause DeclareSettings ConfigureSettings
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

@@ -38,17 +38,6 @@ def test_quiet_clients_send_few_requests_and_share_entries():
     assert sum(call.completed for call in calls) == 10 and fleet.consumers() == 20
 
 
-def test_clients_keep_polling_a_cluster_that_cannot_push():
-    fleet = Fleet(version=2)
-    worker = fleet.worker()
-    worker.call(Acquire("a")), worker.get()
-    fleet.wait(2)
-    fleet.requests.clear()
-    fleet.wait(1)
-    assert fleet.requests.keys() == {"KeepAliveRequest", "UpdateCredit"}
-    assert min(fleet.requests.values()) >= 3
-
-
 @pytest.mark.parametrize("group", [0, 1])
 def test_a_new_leader_announces_itself_when_the_old_one_falls_silent(group):
     fleet = Fleet()
@@ -243,7 +232,7 @@ def test_quiet_sessions_renew_at_the_same_instants():
 
 
 def test_a_client_renews_its_session_consumers_and_topics_in_one_turn():
-    fleet = Fleet(version=4)
+    fleet = Fleet()
     worker = fleet.worker()
     topics = TopicClientPlugin(worker.core)
     worker.core.add_plugin(topics)

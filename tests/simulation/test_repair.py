@@ -89,18 +89,17 @@ def test_a_node_with_a_full_disk_is_not_dead():
     assert not site.leader(0).is_healthy_voter(engine.identity.node) and not table_of(site).dead
 
 
-@pytest.mark.parametrize("version", [8, 9])
 @pytest.mark.parametrize("labelled", [False, True])
-def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, version, monkeypatch):
+def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, monkeypatch):
     monkeypatch.setattr("coterie.bench.verification.simulation.membership.NODES_MAX", 9)
-    site = new_site("abc" * 3, nodes=3, labelled=labelled, version=version)
+    site = new_site("abc" * 3, nodes=3, labelled=labelled)
     for number in range(1, 7):
         site.nodes[dead := f"node{number}"].crash()
         site.until(lambda: not site.sim.operator.busy)
         newcomer = site.nodes[site.sim.membership.add()]
         site.until(lambda new=newcomer: not new.health_problems(), step_s=0.02, within_s=15)
         assert is_without(site, dead)
-        assert len(unreplaced(site)) == (number if version == 8 else 0)
+        assert unreplaced(site) == []
 
 
 @pytest.mark.parametrize("removed", ["node4", "node5"])
@@ -246,14 +245,14 @@ def test_the_oldest_member_frees_its_address_though_a_dead_one_may_know_no_other
 
 
 @pytest.mark.parametrize("labelled", [False, True])
-@pytest.mark.parametrize(("version", "repair_s"), [(9, 5), (9, 0), (8, 5)])
-def test_a_machine_that_dies_after_its_addition_counts_as_dead(labelled, version, repair_s):
-    site = new_site("abca", nodes=3, labelled=labelled, version=version, repair_s=repair_s)
+@pytest.mark.parametrize("repair_s", [5, 0])
+def test_a_machine_that_dies_after_its_addition_counts_as_dead(labelled, repair_s):
+    site = new_site("abca", nodes=3, labelled=labelled, repair_s=repair_s)
     joiner = add_without_starting(site)
     site.run(4)
     assert not table_of(site).dead
     site.run(4)
-    is_dead = version == 9 and repair_s > 0
+    is_dead = repair_s > 0
     assert table_of(site).dead == ((joiner.name,) if is_dead else ())
     assert bool(site.diagnose().pending) != is_dead and unreplaced(site) == []
     joiner.is_dead = False

@@ -26,7 +26,6 @@ from coterie.protocols.queue.messages import (
     Row,
     Settlement,
 )
-from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 from support.simulated_fleet import Fleet
@@ -39,12 +38,10 @@ A, B, C = (next(n for n in NAMES if partition_of(n, PARTITIONS) == group) for gr
 NEIGHBOURS = [name for name in NAMES if partition_of(name, PARTITIONS) == 1]
 A2 = NEIGHBOURS[1]
 
-any_cluster = pytest.mark.parametrize("version", [2, 6, 7])
-
 
 class Site(Fleet):
-    def __init__(self, version=7):
-        super().__init__(version=version, partitions=PARTITIONS)
+    def __init__(self):
+        super().__init__(partitions=PARTITIONS)
         self.until(lambda: self.leader(2) and self.leader(3), 5)
         self.sender = self.worker()
 
@@ -97,9 +94,8 @@ class Picker:
         return names
 
 
-@any_cluster
-def test_full_queues_take_turns_and_only_the_room_is_delivered(version):
-    site, names = Site(version), NAMES[:20]
+def test_full_queues_take_turns_and_only_the_room_is_delivered():
+    site, names = Site(), NAMES[:20]
     site.put(*names, count=3)
     worker = Picker(site, names, room=2)
     site.wait(1)
@@ -116,10 +112,9 @@ def test_more_full_queues_than_a_response_lists_all_get_their_turn():
     assert set(Picker(site, NAMES, room=4).finish(200, each_s=0.01)) == set(NAMES)
 
 
-@any_cluster
 @pytest.mark.parametrize("room", [1, 4, 100])
-def test_ranked_queues_are_emptied_in_order(version, room):
-    site, names = Site(version), [B, A, C, A2]
+def test_ranked_queues_are_emptied_in_order(room):
+    site, names = Site(), [B, A, C, A2]
     site.put(*names, count=5)
     worker = Picker(site, names, room, ranked=True)
     assert worker.finish(20) == [name for name in names for _ in range(5)]
@@ -348,11 +343,10 @@ def test_spare_room_leaves_a_hot_queue_for_an_offer_and_when_it_cools():
     assert not site.requests.keys() & {"UpdateCredit", "ParkConsumers"}
 
 
-@any_cluster
-def test_waiting_workers_follow_a_new_leader(version):
-    site = Site(version)
+def test_waiting_workers_follow_a_new_leader():
+    site = Site()
     worker = Picker(site, [A, B], room=1)
-    site.wait(3) if version == 2 else site.settle()
+    site.settle()
     old = site.leader(1)
     old.pause(site.scheduler.now + 100)
     site.until(lambda: site.leader(1) is not old, 5)
@@ -436,7 +430,7 @@ def test_suspects_are_held_one_at_a_time(names):
 
 
 def test_a_removed_user_gets_an_error_for_each_queue():
-    fleet, errors = Fleet(users=True, version=7), []
+    fleet, errors = Fleet(users=True), []
     admin = fleet.users._admin
     for revision, user in enumerate((APP, GUEST)):
         admin.request(PLUGIN, 0, AddUser(user, revision), lambda _: None)
@@ -465,28 +459,6 @@ def test_an_offer_that_overtakes_an_older_response_is_not_lost(monkeypatch):
     site.wait(0.02)
     worker.add_room(1)
     assert worker.finish(within_s=SOON_S) == [A]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("ranked", [False, True])
-def test_a_worker_changes_from_probes_to_watches_in_an_upgrade(ranked, monkeypatch):
-    monkeypatch.setattr("coterie.clients.core.queues.selecting.watches.REFUSED_S", 10)
-    site, names = Site(version=6), [A, A2, B]
-    worker = Picker(site, names, room=1, ranked=ranked)
-    site.cluster.installed_version = CLUSTER_VERSION
-    for step in (*[node.leave for node in site.nodes.values()], site.upgrade.finish):
-        site.put(*names)
-        step()
-        site.wait(4)
-        assert sorted(worker.finish(3)) == sorted(names)
-    site.put(A, A2)
-    site.wait(10)
-    site.put(B)
-    assert sorted(worker.finish(3, within_s=SOON_S)) == sorted(names)
-    site.wait(3)
-    site.requests.clear()
-    site.wait(7)
-    assert site.requests["WatchQueues"] and not site.requests["ParkConsumers"]
 
 
 @pytest.mark.slow

@@ -87,11 +87,6 @@ def test_a_node_that_never_started_has_no_known_zone_until_it_does():
     assert (site.tolerated(), site.warnings()) == ("abc", "")
 
 
-def test_labels_wait_for_the_cluster_version():
-    site = Site("abc", version=6)
-    assert "coterie upgrade finish" in site.warnings() and not site.diagnose().zones
-
-
 def test_a_node_that_avoids_leading_leads_only_while_no_other_can():
     site = Site("abc", labelled=False, avoiding=("node2", "node3"))
     site.until(lambda: set(site.leaders()) == {"node1"}, within_s=3)

@@ -15,6 +15,7 @@ from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import PutRequest, Receiver
 from coterie.protocols.queue.messages import Row
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.stepped_client import SteppedClient
 
@@ -50,7 +51,7 @@ class Worker(SteppedClient):
 class Fleet(Simulation):
     """Three nodes with the production settings on a good network."""
 
-    def __init__(self, *, users=False, version=3, plugins=list, partitions=1):
+    def __init__(self, *, users=False, version=CLUSTER_VERSION, plugins=list, partitions=1):
         with pytest.MonkeyPatch.context() as patch:
             deployment = Deployment(users=users, first_version=version, production=True)
             patch.setattr(scenario, "Deployment", lambda users: deployment)

@@ -11,6 +11,7 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.protocols.placement.messages import Labels
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import CONFIGURATION, Configuration, EntryRecord
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.reports import diagnosis_of
 
@@ -21,7 +22,15 @@ class Site:
     """`layout` has the zone of node1, node2 and so on. The first `nodes` of them start."""
 
     def __init__(
-        self, layout, nodes=0, *, labelled=True, avoiding=(), version=7, absent="", **settings
+        self,
+        layout,
+        nodes=0,
+        *,
+        labelled=True,
+        avoiding=(),
+        version=CLUSTER_VERSION,
+        absent="",
+        **settings,
     ):
         self.zones = {f"node{n + 1}": zone for n, zone in enumerate(layout)}
         self.labelled, self.configurations = labelled, []

@@ -21,7 +21,7 @@ from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.replica.commands import Window
-from coterie.protocols.versions import CLUSTER_VERSION
+from coterie.protocols.versions import CLUSTER_VERSION, OLDEST
 
 
 class Client:
@@ -197,13 +197,13 @@ def test_seeds_combine_the_features() -> None:
     assert any(run.settings == Settings(partitions=run.drawn.groups - 1) for run in mixed)
 
 
-def test_most_upgrades_take_the_newest_step_and_the_others_begin_at_every_version() -> None:
+def test_runs_begin_at_every_version_that_nodes_support() -> None:
     runs = [Scenario(seed, Options()) for seed in range(1, 2001)]
     mixed = [run for run in runs if len({mode.durable for mode in run.caches.modes}) == 2]
     versions = [run.deployment.first_version for run in mixed]
-    assert set(versions) == set(range(1, CLUSTER_VERSION + 1))
+    assert set(versions) == set(range(OLDEST, CLUSTER_VERSION + 1))
     upgrades = len(versions) - versions.count(CLUSTER_VERSION)
-    assert versions.count(CLUSTER_VERSION - 1) > 0.6 * upgrades > 0.1 * len(versions)
+    assert 0.6 * upgrades > 0.1 * len(versions)
 
 
 def test_choosing_the_groups_fixes_the_deployment() -> None:

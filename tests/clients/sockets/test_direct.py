@@ -252,14 +252,6 @@ def test_a_direct_call_survives_the_loss_of_its_leader(whole, client, name, monk
     assert not client.locks(name)
 
 
-def test_an_older_node_gets_no_direct_connection(client, name, monkeypatch):
-    monkeypatch.setattr(direct, "CLUSTER", "a version that no node reports")
-    sockets = client._thread._direct._sockets
-    sockets.close()
-    with client.lock(name):
-        assert client.cache(name).get("k") is None and not sockets.open
-
-
 @pytest.mark.slow
 def test_an_interrupt_at_any_point_leaves_nothing_held(client, name):
     lock, path, struck = client.lock(name), client._thread._direct, set()

@@ -10,7 +10,6 @@ import pytest
 
 import coterie
 
-from support.clusters import new_cluster
 from support.processes import DEADLINE_S, until
 from support.releases import ROOT, Installation
 
@@ -20,19 +19,6 @@ STYLES = {
     "bare pools": "bare_pool bare_pool thread",
     "greenlets": "greenlet greenlet stack generator",
 }
-
-
-@pytest.fixture(scope="module")
-def version_5(tmp_path_factory):
-    installation = Installation(tmp_path_factory.mktemp("version-5"))
-    installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 5")
-    with new_cluster(1, env=installation.env) as cluster:
-        yield cluster
-
-
-@pytest.fixture(params=["cluster", "version_5"])
-def any_version(request):
-    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
@@ -72,11 +58,11 @@ def test_random_programs(cluster, tmp_path, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("styles", STYLES)
-def test_more_random_programs(any_version, tmp_path, name, styles, seed):
-    check_random_programs(any_version, tmp_path, name, STYLES[styles], seed)
+def test_more_random_programs(cluster, tmp_path, name, styles, seed):
+    check_random_programs(cluster, tmp_path, name, STYLES[styles], seed)
 
 
-def test_a_victim_keeps_its_lock_until_its_block_ends(any_version, pool, name):
+def test_a_victim_keeps_its_lock_until_its_block_ends(cluster, pool, name):
     def older():
         with client.lock(f"{name}/a"):
             meet.wait()
@@ -85,7 +71,7 @@ def test_a_victim_keeps_its_lock_until_its_block_ends(any_version, pool, name):
                 pass
 
     meet = threading.Barrier(2, timeout=DEADLINE_S)
-    with any_version.client() as client:
+    with cluster.client() as client:
         other = pool.submit(older)
         meet.wait()
         with client.lock(f"{name}/b") as grant:
@@ -100,8 +86,8 @@ def test_a_victim_keeps_its_lock_until_its_block_ends(any_version, pool, name):
         until(lambda: not client.locks(name), "nothing is held")
 
 
-def test_a_block_that_loses_an_upgrade_keeps_the_lock_shared(any_version, pool, name):
-    with any_version.client() as client:
+def test_a_block_that_loses_an_upgrade_keeps_the_lock_shared(cluster, pool, name):
+    with cluster.client() as client:
         first, second = client.lock(name, shared=True), client.lock(name, shared=True)
         pool.submit(first.__enter__).result()
         with second as grant:
@@ -148,9 +134,9 @@ def test_unknown_code_never_gets_the_token_of_a_stale_blocks_successor(client, p
     second.close()
 
 
-def test_a_block_and_a_transaction_that_both_upgrade_deadlock(any_version, pool, name):
+def test_a_block_and_a_transaction_that_both_upgrade_deadlock(cluster, pool, name):
     name = name.ljust(255, "x")
-    with any_version.client() as client, client.transaction() as transaction:
+    with cluster.client() as client, client.transaction() as transaction:
         transaction.lock(name, shared=True)
         lock = client.lock(name, shared=True)
         with pytest.raises(coterie.Deadlock), lock:

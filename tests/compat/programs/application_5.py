@@ -61,8 +61,9 @@ def main(step, endpoints):
             assert [memoized(order) for order in ORDERS] == INVOICES
             assert client.status()["relayed"] in (False, True)
     asyncio.run(call_from_asyncio(endpoints))
-    expected = {"write": [*ORDERS, *ORDERS, *INVOICES], "check": []}[step]
-    assert expected == COMPUTED, COMPUTED
+    everything = [*ORDERS, *ORDERS, *INVOICES]
+    # Before 0.9, a key did not say which script it belongs to. So 0.9 computes those results again.
+    assert everything == COMPUTED or (step == "check" and not COMPUTED), COMPUTED
 
 
 if __name__ == "__main__":
