@@ -227,7 +227,8 @@ def test_a_lost_zone_keeps_its_places_in_a_full_table(monkeypatch):
 
 
 def test_the_oldest_member_frees_its_address_though_a_dead_one_may_know_no_other_key(monkeypatch):
-    monkeypatch.setattr(SimulatedNode, "_usable_key", lambda node: f"key of {node.name}")
+    own_key = property(lambda node: f"key of {node.name}", lambda *_: None)
+    monkeypatch.setattr(SimulatedNode, "key", own_key, raising=False)
     site, results = new_site("a" * 6, nodes=3, labelled=False, repair_s=5), []
     for name in ("node1", "node2"):
         site.sim.membership.add()

@@ -299,6 +299,7 @@ def test_the_loser_of_a_race_soon_turns_to_another_queue():
 @pytest.mark.parametrize("names", [[A], [A, B, C]])
 def test_a_steady_flow_needs_two_commits_and_less_than_one_more_request(names):
     site = Site()
+    site.wait(3)  # until each partition has logged its cache's list of holders
     workers = [Picker(site, names, room=4) for _ in range(2)]
 
     def flow(count):

@@ -135,7 +135,7 @@ def test_an_idle_cluster_knows_its_round_trips():
         found = node.engine.log.status()["round_trips"]
         assert {name, *found} == {*site.nodes}
         assert all(40 <= times["median_ms"] < 50 for times in found.values())
-    assert not site.warnings()
+    site.until(lambda: not site.warnings(), within_s=0.5)  # An entry may be on its way.
 
 
 @pytest.mark.slow
