@@ -87,26 +87,35 @@ def test_a_loop_keeps_a_message_that_it_has_passed_on(queue):
     assert [job.result() for job in jobs] == [None]
 
 
-def test_a_message_that_a_loop_skips_is_delivered_again(queue):
+@pytest.mark.slow
+@pytest.mark.parametrize("wrap", [iter, lambda messages: (one for one in messages)])
+def test_a_skipped_message_is_delivered_again_once_the_loop_has_moved_on(queue, wrap):
     messages = queue.messages()
     give_up = threading.Timer(30, messages.close)
     give_up.start()
-    for message in messages:
-        if message.deliveries == 2:
+    for message in wrap(messages):
+        if message.body != b"job":
+            message.ack()
+        elif message.deliveries == 1:
+            queue.put(b"next job")
+        else:
             break
     give_up.cancel()
-    assert message.deliveries == 2
+    assert (message.body, message.deliveries) == (b"job", 2)
 
 
 @pytest.mark.slow
-def test_a_message_that_an_async_loop_skips_is_delivered_again(cluster, queue):
+def test_an_async_loop_keeps_its_message_while_it_waits_for_the_next(cluster, queue):
     async def main():
-        async with cluster.async_client() as client, asyncio.timeout(30):
+        async with cluster.async_client() as client:
+            await client.queue(queue.name).put(b"late job", delay=2 * LEASE_S)
+            bodies = []
             async for message in client.queue(queue.name):
-                if message.deliveries == 2:
-                    return message.body
+                bodies.append(message.body)
+                if len(bodies) == 2:
+                    return bodies
 
-    assert asyncio.run(main()) == b"job"
+    assert asyncio.run(main()) == [b"job", b"late job"]
 
 
 @pytest.mark.slow
@@ -118,10 +127,11 @@ def test_a_dropped_message_is_delivered_again(queue):
 
 
 @pytest.mark.slow
-def test_auto_extend_keeps_a_batch_while_it_waits_for_its_next_message(queue):
+@pytest.mark.parametrize("auto_extend", [None, True])
+def test_a_loop_keeps_a_batch_while_it_waits_for_its_next_message(queue, auto_extend):
     late_put = threading.Timer(2 * LEASE_S, queue.put, [b"late job"])
     late_put.start()
-    batch = list(itertools.islice(queue.messages(auto_extend=True), 2))
+    batch = list(itertools.islice(queue.messages(auto_extend=auto_extend), 2))
     late_put.join()
     assert [message.body for message in batch] == [b"job", b"late job"]
 
