@@ -335,7 +335,7 @@ class AsyncConsumer:
                         self._limit.end(message)
                 if isinstance(caller, asyncio.Task) and caller.cancelling():
                     await asyncio.sleep(0)  # raises a cancellation that is still pending
-                if message._refusal is not None:
+                if message._lease.receipt.refusal is not None:
                     await message._refuse_as_noted()
                 elif not message._lease.receipt.settled:
                     await message._ack_in_background()

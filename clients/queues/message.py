@@ -34,7 +34,7 @@ from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
 from .keeping import RunningBlocks
-from .refusals import Refusal, carry_out, refusal
+from .refusals import carry_out, refusal
 from .sharing import join_settlement
 from .signals import is_exit_by_signal
 from .start_check import StartCheck
@@ -58,7 +58,6 @@ class BaseMessage:
         "_lease",
         "_loads",
         "_nack",
-        "_refusal",
         "_retry_delays",
         "_unacked",
         "_worker",
@@ -87,8 +86,6 @@ class BaseMessage:
         self._retry_delays: Sequence[float] = ()
         self._nack: Literal["stored", "stale", "unconfirmed"] | None = None
         """How the report of a failed block ended."""
-        self._refusal: Refusal | None = None
-        """A call of `nack`, `reject` or `release` that nobody has awaited yet."""
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
@@ -129,9 +126,14 @@ class BaseMessage:
             self._channel.driver.state(RunningBlocks).add(self, self._lease)
 
     async def _refuse_as_noted(self) -> None:
-        if self._refusal is not None:
+        if self._lease.receipt.refusal is not None:
             self._lease.receipt.persistent = True  # nobody is left to repeat it
-            await carry_out(self, self._refusal)
+            await carry_out(self, self._lease.receipt.refusal)
+
+    async def _ack(self, wait: bool = True) -> None:
+        if self._lease.receipt.refusal is not None:
+            await self._refuse_as_noted()
+        await (self._settle(ACK) if wait else self._ack_in_background())
 
     def _row(self, verb: int, argument_us: int = 0, reason: str = "") -> Settlement:
         receipt = self._lease.receipt
@@ -297,9 +299,7 @@ class AsyncMessage(BaseMessage):
         or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
         a handler's errors.
         """
-        if self._refusal is not None:
-            await self._refuse_as_noted()
-        await (self._settle(ACK) if wait else self._ack_in_background())
+        await self._ack(wait)
 
     @refusal
     async def nack(self, delay: Duration = 0.0, *, reason: str = "") -> None:
@@ -354,7 +354,7 @@ class AsyncMessage(BaseMessage):
     ) -> None:
         if self._lease.receipt.settled:
             return
-        if error is None and self._refusal is not None:
+        if error is None and self._lease.receipt.refusal is not None:
             await self._refuse_as_noted()
         elif error is None:
             await self._settle(ACK, 0, "", True)

@@ -17,7 +17,6 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.admission import NAME_MAX
 from ...protocols.queue.messages import (
-    ACK,
     CauseCounts,
     Configure,
     ConfigureSettings,
@@ -292,9 +291,9 @@ class AsyncQueue(Named):
     async def task_done(self) -> None:
         """Acknowledge the oldest unsettled message that this thread or task got from this object.
 
-        Raises ValueError if there is none, or `StaleLease` if it was redelivered.
+        Raises ValueError if there is none, or `StaleLease` if it was redelivered or refused.
         """
-        await self._inbox.oldest()._settle(ACK)
+        await self._inbox.oldest()._ack()
 
     def __aiter__(self) -> AsyncMessages:
         return aiter(self.messages())
@@ -519,7 +518,7 @@ class AsyncQueue(Named):
             if not hasattr(message, "_lease"):  # It may be wrapped.
                 raise TypeError(f"{message!r:.100} has no lease; pass messages that get returned")
         for message in messages:
-            if message._refusal is not None:
+            if message._lease.receipt.refusal is not None:
                 await message._refuse_as_noted()
         await self._channel.run(partial(ack_all, self._channel.driver, messages))
 

@@ -17,14 +17,14 @@ F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, None]])
 
 
 def refusal(method: F) -> F:
-    """Have each call of a message's coroutine method note itself in the message's `_refusal`."""
+    """Have each call of a message's coroutine method note itself in the message's receipt."""
     return cast(F, _NotingMethod(method))
 
 
 async def carry_out(message: Any, noted: Refusal) -> None:
     """Run a noted call, unless the worker or a task that awaits the call has come first."""
-    if message._refusal is noted:
-        message._refusal = None
+    if message._lease.receipt.refusal is noted:
+        message._lease.receipt.refusal = None
         await noted(message)
 
 
@@ -47,7 +47,8 @@ class _NotingMethod:
         def noted(message: object) -> Coroutine[Any, Any, None]:
             return self._method(message, *args, **kwargs)
 
-        if message._refusal is not None:  # The first call counts, and this one will be stale.
+        receipt = message._lease.receipt
+        if receipt.refusal is not None:  # The first call counts, and this one will be stale.
             return noted(message)
-        message._refusal = noted
+        receipt.refusal = noted
         return carry_out(message, noted)

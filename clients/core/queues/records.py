@@ -220,6 +220,7 @@ class Receipt(msgspec.Struct, eq=False):
     - `extended_until`: the lease lasts at least until then, by a confirmed automatic extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
+    - `refusal`: a call of `nack`, `reject` or `release` that nobody has awaited yet.
     """
 
     queue: QueueState
@@ -234,6 +235,7 @@ class Receipt(msgspec.Struct, eq=False):
     requested_until: float = LONG_AGO
     extended_until: float = LONG_AGO
     is_used: Callable[[], object] = lambda: True
+    refusal: Callable[[Any], Any] | None = None
 
     @property
     def is_held(self) -> bool:

@@ -176,6 +176,18 @@ def test_ack_many_acks_no_message_that_was_refused_without_await(cluster, queue)
     assert (queue.stats()["dead"], queue.stats()["acked"]) == (1, 1)
 
 
+def test_task_done_acks_no_message_that_was_refused_without_await(cluster, queue):
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = client.queue(queue.name)
+            (await jobs.get(timeout=5)).reject("bad job").close()
+            with pytest.raises(coterie.StaleLease):
+                await jobs.task_done()
+
+    asyncio.run(main())
+    assert (queue.stats()["dead"], queue.stats()["acked"]) == (1, 0)
+
+
 def test_a_program_can_opt_out_of_the_extensions(queue):
     message = next(queue.messages(auto_extend=False))
     assert queue.get(timeout=30).id == message.id
