@@ -298,17 +298,19 @@ def _owns_span(message: Message) -> bool:
 
 def _sync_enter(method: Method) -> Method:
     def enter(self: Message) -> Any:
+        entered = method(self)  # first, because a lost lease starts no block
         if _owns_span(self):
             _start_processing(self)
-        return method(self)
+        return entered
 
     return enter
 
 
 def _async_enter(method: Method) -> Method:
     async def enter(self: AsyncMessage) -> Any:
+        entered = await method(self)
         _start_processing(self)
-        return await method(self)
+        return entered
 
     return enter
 

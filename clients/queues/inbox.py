@@ -15,6 +15,7 @@ from ..errors import Empty, Unavailable, unexpected
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.threads import current_caller
+from .keeping import Batch
 from .message import AsyncMessage, BaseMessage
 from .sharing import join_receiver, leave_receiver, release
 from .starts import DirectStarts
@@ -57,7 +58,7 @@ class Inbox:
                     raise _error(receiver, result)
                 # The process may have been frozen since the core chose them, before their report.
                 if self.channel.driver.now() < result[0].certain_until:
-                    return self.add(result)
+                    return self.add(result, is_batch=sub is None and len(result) > 1)
             except BaseException:
                 self.channel.cancel(receiver)
                 raise
@@ -86,13 +87,15 @@ class Inbox:
         core = self.channel.driver.core
         return bool(type(result) is Unavailable and core and receiver.queue.client != core.client)
 
-    def add(self, leases: list[Lease]) -> list[BaseMessage]:
+    def add(self, leases: list[Lease], is_batch: bool = False) -> list[BaseMessage]:
         messages: list[BaseMessage] = []
         unacked = self._unacked
         try:
             caller = self.caller()
+            batch = Batch(leases) if is_batch else None
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)
+                message._batch = batch
                 messages.append(message)
                 unacked[lease.receipt] = caller
             while len(unacked) > UNACKED_MAX:

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Literal
 
 from ...bus.signals import reraise_if_from_signal
+from ...protocols.queue.admission import VISIBILITY_MAX_US
 from ...protocols.queue.messages import (
     ACK,
     CAUSE_BYTES_MAX,
@@ -24,7 +25,14 @@ from ...protocols.queue.messages import (
 from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
 from ..core.queues.automatic import BATCH_ROWS
-from ..core.queues.records import Lease, QueueState, Receipt, SettleBatch, SettleRequest
+from ..core.queues.records import (
+    DEFAULT_SETTINGS,
+    Lease,
+    QueueState,
+    Receipt,
+    SettleBatch,
+    SettleRequest,
+)
 from ..core.records import Call
 from ..errors import CoterieError, Indeterminate, StaleLease, result_of
 from ..runtime.channel import Channel
@@ -33,16 +41,19 @@ from ..runtime.interrupts import guarded, interrupt_details
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
-from .keeping import RunningBlocks
+from .keeping import Batch, RunningBlocks
 from .refusals import carry_out, refusal
 from .sharing import join_settlement
 from .signals import is_exit_by_signal
-from .start_check import StartCheck
+from .start_check import MARGIN_S, StartCheck
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 """These do not count as a delivery. SystemExit does, or a poison message would loop forever."""
 HOW_TO_STOP = "a handler's exit fails only its message; to end the worker, call consumer.stop()"
+
+CONFIRMED_MIN_US = 1_000_000
+"""The shortest extension before a block. It must outlast its own response."""
 
 ACKS_AT_ONCE = 16_000
 """Of one `ack_many`. Well below the client's limit of pending settlements."""
@@ -53,6 +64,7 @@ class BaseMessage:
 
     __slots__ = (
         "__weakref__",
+        "_batch",
         "_body",
         "_channel",
         "_lease",
@@ -78,6 +90,7 @@ class BaseMessage:
         delivery = lease.delivery
         self._channel = channel
         self._lease = lease
+        self._batch: Batch | None = None
         self._unacked = unacked
         self._body: Any = delivery.body
         self._loads = loads
@@ -120,10 +133,39 @@ class BaseMessage:
     def __repr__(self) -> str:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
 
+    def _is_in_doubt(self) -> bool:
+        """Whether another worker may get the message before a block's first extension."""
+        if self._worker is not None or self._lease.receipt.settled:
+            return False
+        return self._channel.driver.now() + MARGIN_S >= self._lease.held_until
+
+    async def _confirm_lease(self) -> None:
+        """Extend the lease until it is certain. That also works for one that has expired, unless
+        the message has been passed on."""
+        settings = self._lease.queue.settings or DEFAULT_SETTINGS
+        length_us = max(settings.visibility_us, CONFIRMED_MIN_US)
+        try:
+            while self._is_in_doubt():
+                await self._settle(EXTEND, length_us)
+                length_us = min(2 * length_us, VISIBILITY_MAX_US)  # for a slow response
+        except StaleLease:
+            self._mark_settled()
+            raise StaleLease(
+                f"the lease of {self!r} ended before its block began, and another worker may have "
+                "it; skip it, and enter the block sooner or raise the queue's visibility"
+            ) from None
+        except BaseException as error:
+            if self._is_interrupt(error) and not self._lease.receipt.settled:
+                self._channel.commit(self._release_nowait)
+            raise
+
     def _keep(self) -> None:
-        """Have the client extend the lease until the message is settled."""
-        if self._worker is None and not self._lease.receipt.auto_extend:
-            self._channel.driver.state(RunningBlocks).add(self, self._lease)
+        """Have the client extend the lease, and those of its batch, while the block runs."""
+        if self._batch is not None:
+            self._batch.running[self._lease.receipt] = None
+        elif self._worker is not None or self._lease.receipt.auto_extend:
+            return
+        self._channel.driver.state(RunningBlocks).add(self, self._lease)
 
     async def _refuse_as_noted(self) -> None:
         if self._lease.receipt.refusal is not None:
@@ -273,8 +315,8 @@ class AsyncMessage(BaseMessage):
 
     `async with message` extends its lease while the block runs, and acknowledges it on success. On
     an exception it is redelivered after a delay of 1 to 60 s; on cancellation it is released.
-    Settling it twice, or after it was redelivered, raises `StaleLease`. An interrupted settlement
-    continues in the background.
+    Settling it twice raises `StaleLease`, as does a settlement or a new block after it was
+    redelivered. An interrupted settlement continues in the background.
 
     ```python
     async with await client.queue("jobs").get() as message:
@@ -343,6 +385,8 @@ class AsyncMessage(BaseMessage):
         )
 
     async def __aenter__(self) -> AsyncMessage:
+        if self._is_in_doubt():
+            await self._confirm_lease()
         self._keep()
         return self
 
@@ -352,6 +396,8 @@ class AsyncMessage(BaseMessage):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if self._batch is not None:
+            self._batch.running.pop(self._lease.receipt, None)
         if self._lease.receipt.settled:
             return
         if error is None and self._lease.receipt.refusal is not None:
@@ -376,8 +422,8 @@ class Message(BaseMessage):
 
     `with message` extends its lease while the block runs, and acknowledges it on success. On an
     exception it is redelivered after a delay of 1 to 60 s; on Ctrl-C it is released. Settling it
-    twice, or after it was redelivered, raises `StaleLease`. An interrupted settlement continues in
-    the background.
+    twice raises `StaleLease`, as does a settlement or a new block after it was redelivered. An
+    interrupted settlement continues in the background.
 
     ```python
     with client.queue("jobs").get() as message:
@@ -402,10 +448,13 @@ class Message(BaseMessage):
     reject = blocking(AsyncMessage.reject, releases=True)
     extend = blocking(AsyncMessage.extend, releases=True)
     may_start = blocking(AsyncMessage.may_start)
+    _wait_for_lease = blocking(BaseMessage._confirm_lease)
     __exit__ = blocking(AsyncMessage.__aexit__, releases=True)
 
     @guarded(recover=lambda message: message.__exit__(*interrupt_details()))
     def __enter__(self) -> Message:
+        if self._is_in_doubt():
+            self._wait_for_lease()
         self._keep()
         return self
 

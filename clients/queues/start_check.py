@@ -61,8 +61,7 @@ class StartCheck(ClientState):
         return await self._extend(channel, lease, found[0].settings.visibility_us)
 
     def _is_held(self, lease: Lease) -> bool:
-        until = max(min(lease.expires_at, lease.certain_until), lease.receipt.extended_until)
-        return self._now() + MARGIN_S < until
+        return self._now() + MARGIN_S < lease.held_until
 
     async def _extend(self, channel: Channel, lease: Lease, length_us: int) -> bool:
         """The time counts from the request, because a stall can delay the response."""

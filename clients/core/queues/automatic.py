@@ -163,6 +163,8 @@ class AutomaticSettlements:
                         self._stale[queue] = None
                 elif row.verb == ACK:
                     receipt.acked = True
+                elif row.verb == BEGIN:
+                    receipt.is_begun = True
                 elif row.verb == EXTEND:
                     receipt.extended_until = call.submitted_at + row.argument_us / 1e6
         elif is_transient(result):

@@ -11,7 +11,7 @@ from collections import deque
 from typing import Any, TypeAlias
 
 from ....protocols.queue.messages import EXTEND, GetStats, QueueStatsList
-from ..policy import LONG_AGO
+from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .automatic import AutomaticSettlements
 from .records import DEFAULT_SETTINGS, Lease, QueueState, Receipt
@@ -85,7 +85,7 @@ class LeaseExtender:
                 return
             at, _, receipt = heapq.heappop(self._schedule)
             if receipt.auto_extend and not receipt.is_used():
-                receipt.auto_extend = False
+                receipt.auto_extend, receipt.extend_at = False, NEVER
             if receipt.auto_extend and receipt.extend_at == at:
                 self._extend_at(receipt, now + _visibility(receipt.queue) / 3)
                 if receipt.renewing:

@@ -217,7 +217,8 @@ class Receipt(msgspec.Struct, eq=False):
     - `persistent`: as for a `SettleRequest`, but for its settlement in a `SettleBatch`.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `is_used`: returns a false value once the program has dropped the message.
-    - `extended_until`: the lease lasts at least until then, by a confirmed automatic extension.
+    - `is_begun`: the leader has confirmed the report of its start, so it cannot be recalled.
+    - `extended_until`: the lease lasts at least until then, by the last confirmed extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
     - `refusal`: a call of `nack`, `reject` or `release` that nobody has awaited yet.
@@ -233,6 +234,7 @@ class Receipt(msgspec.Struct, eq=False):
     extend_at: float = NEVER
     renewing: bool = False
     requested_until: float = LONG_AGO
+    is_begun: bool = False
     extended_until: float = LONG_AGO
     is_used: Callable[[], object] = lambda: True
     refusal: Callable[[Any], Any] | None = None
@@ -264,6 +266,14 @@ class Lease(msgspec.Struct, eq=False):
     def __post_init__(self) -> None:
         if self.receipt is NO_RECEIPT:
             self.receipt = Receipt(self.queue, self.delivery.id, self.delivery.token)
+
+    @property
+    def held_until(self) -> float:
+        """Until when no other worker can get the message."""
+        receipt = self.receipt
+        if receipt.extended_until != LONG_AGO:
+            return receipt.extended_until
+        return self.expires_at if receipt.is_begun else min(self.expires_at, self.certain_until)
 
     @property
     def can_spare_a_delivery(self) -> bool:

@@ -187,6 +187,9 @@ class Settlements:
                 failure = next(results)
                 if request.lease is not None and (failure or request.row.verb != EXTEND):
                     request.lease.receipt.auto_extend = False
+                elif request.lease is not None:
+                    length_s = request.row.argument_us / 1e6
+                    request.lease.receipt.extended_until = call.submitted_at + length_s
                 self._finish(request, failure)
             else:
                 for lease in request.leases:

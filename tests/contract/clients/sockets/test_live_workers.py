@@ -46,6 +46,78 @@ def test_a_block_that_begins_late_keeps_its_message(queue):
         nobody_else_gets_it(queue)
 
 
+def wait_for_expiry(queue):
+    until(lambda: not queue.stats()["leased"], "the end of the lease")
+
+
+def test_no_block_starts_for_a_message_that_another_worker_has(queue):
+    lost, current = queue.get(timeout=5), queue.get(timeout=30)
+    with pytest.raises(coterie.StaleLease, match="before its block began"), lost:
+        pytest.fail("the job ran twice")
+    with current:
+        assert current.deliveries == 2
+
+
+@pytest.mark.slow
+def test_no_async_block_starts_after_its_lease_was_cut_short(cluster, queue):
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = client.queue(queue.name, visibility=600)
+            lost = await jobs.get(timeout=5)
+            await lost.extend(0.05)
+            await jobs.get(timeout=30)
+            with pytest.raises(coterie.StaleLease):
+                async with lost:
+                    pytest.fail("the job ran twice")
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_block_renews_an_expired_lease_that_nobody_has_taken(queue):
+    message = queue.get(timeout=5)
+    wait_for_expiry(queue)
+    with message:
+        nobody_else_gets_it(queue)
+    assert queue.stats()["acked"] == 1
+
+
+def test_a_block_starts_without_a_request_while_its_lease_is_certain(queue):
+    queue.configure(visibility=600)
+    queue.put_many([b"job"] * 2)
+    messages = [queue.get(timeout=5), *queue.get_many(2, timeout=5)]
+    queue.delete()  # A request would find the leases gone.
+    started = []
+    for message in messages:
+        with pytest.raises(coterie.StaleLease), message:
+            started.append(message)
+    assert started == messages
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_deliveries", [1, 20])
+def test_a_block_keeps_the_rest_of_its_batch(queue, max_deliveries):
+    queue.configure(max_deliveries=max_deliveries)
+    queue.put(b"second job")
+    first, second = queue.get_many(2, timeout=5)
+    with first:
+        nobody_else_gets_it(queue)
+    with second:
+        assert queue.stats()["dead"] == 0
+    assert queue.stats()["acked"] == 2
+
+
+@pytest.mark.slow
+def test_a_batch_is_kept_only_while_one_of_its_blocks_runs(queue):
+    queue.put(b"second job")
+    first, second = queue.get_many(2, timeout=5)
+    with first:
+        nobody_else_gets_it(queue, LEASE_S)
+    wait_for_expiry(queue)
+    with second:
+        nobody_else_gets_it(queue)
+
+
 @pytest.mark.slow
 def test_a_loop_keeps_its_message(queue):
     for message in queue:
