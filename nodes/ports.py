@@ -10,6 +10,7 @@ import errno
 import os
 import random
 import socket
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -52,6 +53,30 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
+def claim(port: int) -> socket.socket | None:
+    """Mark a port as a local cluster's until the result is closed. None if another has marked it.
+
+    The mark is a second address that only one process can bind, so the node can still bind the
+    port. Linux has names for that. Elsewhere it is the UDP port of the same number.
+    """
+    has_names = sys.platform == "linux"
+    mark = socket.socket(socket.AF_UNIX if has_names else socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        mark.bind(f"\0coterie-port-{port}" if has_names else ("127.0.0.1", port))
+    except OSError as error:
+        mark.close()
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return None
+    return mark
+
+
+def _is_claimed(port: int) -> bool:
+    if (mark := claim(port)) is not None:
+        mark.close()
+    return mark is None
+
+
 def http_socket(configuration: NodeConfiguration) -> socket.socket | None:
     """The node's listening HTTP socket, or None if HTTP is disabled. Raises `BindFailed`."""
     host, port = configuration.http_listen, configuration.http_port
@@ -77,7 +102,7 @@ def find_free(count: int) -> list[int]:
     source = random.Random()
     for _ in range(100 * count):
         port = source.randrange(LOWEST, HIGHEST)
-        if port not in found and is_free(port):
+        if port not in found and is_free(port) and not _is_claimed(port):
             found.append(port)
         if len(found) == count:
             return found

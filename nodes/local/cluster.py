@@ -326,7 +326,9 @@ class LocalCluster:
         launcher = partial(Launcher, env=self._env, one_leader=self._one_leader)
         if self._given is None:
             directory = Path(tempfile.mkdtemp(prefix="coterie-"))
-            return launcher(_new_plans(self._nodes), directory, remove=True)
+            while True:
+                with contextlib.suppress(PortInUse):  # Another cluster drew the same port just now.
+                    return launcher(_new_plans(self._nodes), directory, remove=True)
         self._given.mkdir(parents=True, exist_ok=True)
         try:
             self._lock = DirectoryLock(self._given)

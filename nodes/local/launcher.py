@@ -27,7 +27,7 @@ from ..admin.status import collect
 from ..config.configuration import SETTINGS
 from ..start_progress import forget_progress, recent_progress
 from . import watcher
-from .layout import NodePlan, node_flags
+from .layout import NodePlan, PortClaims, node_flags
 
 NODE = ("-m", __package__.partition(".")[0], "node")
 """The interpreter arguments that run a node."""
@@ -60,6 +60,8 @@ class Launcher:
     Different threads may handle different nodes. `remove` deletes the directory on close. `options`
     and `env` add flags and variables for every node; `program` replaces `coterie node`. With
     `one_leader`, all nodes but the first avoid leading.
+
+    Raises `PortInUse` if another local cluster has one of the ports.
     """
 
     def __init__(
@@ -73,6 +75,8 @@ class Launcher:
         program: Sequence[str] = NODE,
         one_leader: bool = False,
     ) -> None:
+        self.claims = PortClaims()
+        self.claims.add(plans)
         self._one_leader = one_leader
         self.plans = list(plans)
         self.directory = directory
@@ -133,6 +137,7 @@ class Launcher:
 
     def add(self, plan: NodePlan) -> int:
         """Register a node without starting it, and return its index."""
+        self.claims.add([plan])
         self.plans.append(plan)
         return len(self.plans) - 1
 
@@ -292,6 +297,7 @@ class Launcher:
             for process in self._processes.values():
                 process.kill()
                 process.wait()
+            self.claims.release()
             for descriptor in (self._owner, self._alive):
                 os.close(descriptor)
             _await_exit(self._watcher)  # it exits after the nodes
@@ -356,6 +362,7 @@ _launched: weakref.WeakSet[Launcher] = weakref.WeakSet()
 def _forked() -> None:
     for launch in list(_launched):
         launch.close_pipes()
+        launch.claims.release()
 
 
 os.register_at_fork(after_in_child=_forked)

@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import json
 import os
+import socket
 import time
 import weakref
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from ...bus.timers import monotonic
 from ...clients.config.input_files import read_text
 from ..config.addresses import HTTP_OFFSET, PEER_OFFSET, PORT, PUBLISH_OFFSET
 from ..files import replace_file, version_mismatch
-from ..ports import Holder, command_of, held_by, is_free
+from ..ports import Holder, claim, command_of, held_by, is_free
 
 PLAN_FILE, LOCK_FILE = "cluster.json", "cluster.lock"
 PLAN_VERSION = 1
@@ -165,6 +166,38 @@ def check_ports(plans: Sequence[NodePlan]) -> None:
             wanted[port] = plan.name
             if not is_free(port):
                 raise PortInUse(f"port {port} of {plan.name} is in use by {held_by(port)}")
+
+
+class PortClaims:
+    """Keeps other local clusters off these nodes' ports, also while a node starts or is down.
+
+    Their nodes have the same names, so a client or a peer could not tell them from these.
+    """
+
+    def __init__(self) -> None:
+        self._marks: dict[int, socket.socket] = {}
+
+    def add(self, plans: Sequence[NodePlan]) -> None:
+        """Claim all of their ports, or raise `PortInUse` and claim none."""
+        names = {
+            port: plan.name
+            for plan in plans
+            for port in plan.ports
+            if port and plan.host == LOOPBACK and not plan.removed and port not in self._marks
+        }
+        marks: dict[int, socket.socket] = {}
+        with contextlib.ExitStack() as undo:
+            for port in sorted(names):  # Of two clusters with the same ports, one gets them all.
+                if (mark := claim(port)) is None:
+                    raise PortInUse(f"port {port} of {names[port]} is another local cluster's")
+                marks[port] = undo.enter_context(mark)
+            undo.pop_all()
+        self._marks.update(marks)
+
+    def release(self) -> None:
+        """In a forked child, this leaves the parent's claims in place."""
+        while self._marks:
+            self._marks.popitem()[1].close()
 
 
 _held: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()

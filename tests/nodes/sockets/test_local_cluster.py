@@ -16,7 +16,8 @@ from coterie.nodes.local import cluster as local
 from coterie.nodes.local import watcher
 from coterie.nodes.local.cluster import ClusterClosed, NodeNotRunning
 from coterie.nodes.local.launcher import Launcher
-from coterie.nodes.local.layout import numbered
+from coterie.nodes.local.layout import NodePlan, save_layout
+from coterie.nodes.ports import find_free
 
 from support.healing import agreed, locate
 from support.processes import processes_of, until
@@ -141,10 +142,35 @@ def test_other_ports_are_taken_when_one_is_lost(monkeypatch: pytest.MonkeyPatch)
     assert len(attempts) == 2
 
 
+def test_no_cluster_starts_on_the_ports_of_one_that_has_yet_to_bind_them(tmp_path):
+    plans = [NodePlan("node1", *find_free(4))]
+    save_layout(tmp_path, plans)
+    second = coterie.LocalCluster(1, data_dir=tmp_path)
+    first = Launcher(plans, tmp_path / "first")
+    try:
+        with pytest.raises(coterie.Unavailable, match="another local cluster's"), second:
+            pass
+    finally:
+        first.close(gracefully=False)
+    with second:
+        assert second.leader() == 0
+
+
+def test_the_ports_of_a_stopped_node_are_not_free(tmp_path, monkeypatch):
+    *stopped, spare = find_free(5)
+    launch = Launcher([NodePlan("node1", *stopped)], tmp_path)
+    draws = iter([*stopped, spare])
+    try:
+        monkeypatch.setattr("random.Random.randrange", lambda *_: next(draws))
+        assert find_free(1) == [spare]
+    finally:
+        launch.close(gracefully=False)
+
+
 def test_exit_report_shows_only_the_last_run(tmp_path: Path) -> None:
     source = "import os, signal; os.write(2, b'process %d\\n' % os.getpid()); signal.pause()"
     program = ["-c", source]
-    launch = Launcher(numbered(1, 7001, 8001), tmp_path, program=program)
+    launch = Launcher([NodePlan("node1", *find_free(4))], tmp_path, program=program)
     try:
         for _ in range(2):
             launch.start(0)
