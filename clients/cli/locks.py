@@ -144,12 +144,35 @@ def watch(prefix: str, as_json: bool) -> None:
 def release(name: str) -> None:
     """Revoke the lock NAME and grant it to the next waiter.
 
-    The old holder may learn of this late; only a fence stops it. Exits 1 if the lock was not held.
+    That also ends the timeout of a Django lock. The old holder may learn of this late; only a fence
+    stops it. Exits 1 if the lock was not held.
     """
     with connected() as client:
-        if not client.force_release(name):
+        if not (_release_timed(client, name) or client.force_release(name)):
             raise Failed(f"nobody holds {name!r}; 'coterie locks ls' lists held locks")
     click.echo(f"{name} was taken from its holders")
+
+
+def _release_timed(client: Client, name: str) -> bool:
+    """Free a Django lock whose timeout is pending. Return False if `name` is no such lock."""
+    from ..contrib.lock_expiry import LockExpiry, expiry_cache_name
+
+    for scope in [name[:end] for end, letter in enumerate(name) if letter == "/"]:
+        try:
+            expiry = LockExpiry(client.cache(expiry_cache_name(scope)), name)
+            token = expiry.holder()
+        except ValueError:  # No cache can have that name.
+            continue
+        except CoterieError as error:  # Other locks must not depend on the caches.
+            note(f"if this is a Django lock with a timeout, it stays taken: {error}")
+            return False
+        if token is not None:
+            # After the holder's exit, the first waiter has the coterie lock, and must keep it.
+            if any(one.name == name and one.token == token for one in client.locks(name)):
+                client.force_release(name)
+            expiry.end(token)
+            return True
+    return False
 
 
 @locks.command("delete-fence")

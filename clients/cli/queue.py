@@ -69,7 +69,7 @@ def opened(name: str) -> Iterator[Queue]:
 
 @contextmanager
 def existing(name: str, hint: str = "") -> Iterator[Queue]:
-    """Yield a queue that exists, so that a mistyped name does not create one."""
+    """Yield a queue that exists, so that a mistyped name neither creates one nor looks empty."""
     with opened(name) as found:
         if found._get_stats() is None:
             raise _no_queue(name, hint)
@@ -177,7 +177,7 @@ def peek(
         raise WrongUsage("give either --dead or --retrying")
     if after is not None and not dead:
         raise WrongUsage("--after continues a listing of dead letters; add --dead")
-    with opened(name) as found:
+    with existing(name) as found:
         if dead:
             seen = found.dead_letters(count, after=after)
         else:
@@ -341,7 +341,7 @@ def configure(
 @click.option("--dead", is_flag=True, help="Delete only the dead letters.")
 def purge(name: str, dead: bool) -> None:
     """Delete the ready and delayed messages of the queue NAME and print their count."""
-    with opened(name) as found:
+    with existing(name) as found:
         click.echo(str(found.purge(dead=dead)))
 
 
@@ -368,7 +368,7 @@ cause_option = click.option(
 @cause_option
 def redrive(name: str, ids: tuple[str, ...], cause: str | None) -> None:
     """Requeue the dead letters IDS (default: all) of the queue NAME and print their count."""
-    with opened(name) as found:
+    with existing(name) as found:
         click.echo(str(found.redrive(list(ids) or None, cause=cause)))
 
 

@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-u
 from ..arguments import check_many
 from ..errors import TRANSIENT_ERRORS
 from .connection import CACHE_OPTIONS, CLIENT_OPTIONS
-from .lock_expiry import LockExpiry
+from .lock_expiry import LockExpiry, expiry_cache_name
 from .names import valid_name
 from .objects import ObjectCache, clamp_ttl
 from .patterns import escape
@@ -301,7 +301,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
 
         connection, scope = self._cache.connection, self._cache.lock_scope
-        _, expiries, breaker = connection.cache({"name": f"{scope}-locks"})
+        _, expiries, breaker = connection.cache({"name": expiry_cache_name(scope)})
         name = valid_name(f"{scope}/{self.make_key(key, version)}")
         expiry = LockExpiry(expiries, name, breaker.call)
         guard = connection.lock_breaker(f"{scope}/").call

@@ -22,6 +22,11 @@ RELEASED_TTL_S = 1.0
 """A release empties the key, because a deletion has no condition."""
 
 
+def expiry_cache_name(scope: str) -> str:
+    """The cache with the keys of the locks that are named `scope/…`."""
+    return f"{scope}-locks"
+
+
 class LockExpiry(NamedTuple):
     """The key `name` in a cache that evicts nothing. Each call goes through `guard`."""
 
@@ -31,6 +36,11 @@ class LockExpiry(NamedTuple):
 
     def is_pending(self) -> bool:
         return bool(self._read()[0])
+
+    def holder(self) -> int | None:
+        """The token whose timeout is pending."""
+        value = self._read()[0]
+        return int(value) if value.isdigit() else None
 
     def take(self, token: int, timeout: float | None, deadline: float) -> float | None:
         """Wait for the previous holder's timeout, and start this one's.

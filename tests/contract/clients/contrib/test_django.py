@@ -8,10 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from click.testing import CliRunner
 from django.core.exceptions import ImproperlyConfigured
 from redis.exceptions import LockError, LockNotOwnedError
 
 import coterie
+from coterie.__main__ import cli
 from coterie.clients.contrib.django import CoterieCache
 
 from support.clusters import new_cluster
@@ -288,8 +290,27 @@ with cache.lock("released", timeout=600):
         assert cache.lock("long").locked()
         assert not cache.lock("long").acquire(blocking=False)
         assert not cache.lock("long", timeout=1).acquire(blocking_timeout=0.3)
-        assert cache.client.cache(f"{name}-locks").delete(cache.lock("long").name)
-        assert cache.lock("long").acquire(blocking=False)
+        long = cache.lock("long", thread_local=False)
+        with ThreadPoolExecutor() as pool:
+            waiter = pool.submit(long.acquire, blocking_timeout=30)
+            until(cache.client.lock(long.name).locked, "the waiter")
+            assert release_command(cluster, long.name).exit_code == 0
+            assert waiter.result() and long.owned()
+
+
+def release_command(cluster, name):
+    env = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints), "COTERIE_KEYS": cluster.keys or None}
+    return CliRunner().invoke(cli, ["locks", "release", name], env=env)
+
+
+def test_the_release_command_frees_a_lock_with_a_timeout(secure, backend):
+    cache = backend()
+    old, new = cache.lock("l", timeout=600), cache.lock("l", timeout=600)
+    assert old.acquire()
+    assert release_command(secure, old.name).exit_code == 0
+    assert new.acquire(blocking=False) and not old.owned()
+    new.release()
+    assert release_command(secure, old.name).exit_code == 1
 
 
 def test_a_lock_with_a_timeout_outlasts_its_session(backend):

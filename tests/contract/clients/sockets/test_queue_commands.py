@@ -246,7 +246,7 @@ def test_stats_shows_what_is_configured_and_reset_undoes_it(invoke, client, name
 
 
 def test_a_mistyped_name_or_value_creates_nothing(invoke, client, name) -> None:
-    for verb in ("pause", "resume", "configure", "why"):
+    for verb in ("pause", "resume", "configure", "why", "purge", "redrive", "peek"):
         done = invoke(verb, name)
         assert done.exit_code == 1 and f"there is no queue {name!r}" in done.stderr
     for option in ("visibility", "max-deliveries", "max-length", "max-bytes", "dead-retention"):
