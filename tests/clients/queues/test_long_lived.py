@@ -152,6 +152,7 @@ def channel_of(user):
 
     channel = SimpleNamespace(
         plugins={},
+        now=lambda: user.now,
         future=lambda: asyncio.get_running_loop().create_future(),
         commit=lambda step, *args: step(*args),
         caller=lambda: None,

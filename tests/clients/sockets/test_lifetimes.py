@@ -107,7 +107,8 @@ def test_a_dropped_client_closes_with_its_last_named_object(cluster, name):
 def test_a_dropped_client_keeps_what_it_holds(cluster, name, kind, method):
     dropped = cluster.client()
     thread, checked = dropped._thread, threading.Event()
-    getattr(getattr(dropped, kind)(name), method)()
+    options = {"durable": False} if kind == "event" else {}  # A durable event needs no holder.
+    getattr(getattr(dropped, kind)(name, **options), method)()
     with pytest.warns(ResourceWarning):
         del dropped
         until(lambda: gc.collect() < 0 or thread.driver.closer.dropped, "it is collected")
