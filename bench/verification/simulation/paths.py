@@ -11,6 +11,7 @@ from typing import Any
 
 from ....nodes.engine.engine import Engine
 from .cluster import Cluster
+from .mix import ROOMY_CACHE
 from .node import engines_of
 
 PATHS = {
@@ -86,6 +87,7 @@ PATHS = {
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",
     "eviction": "a home evicted a value",
+    "eviction_for_room": "a durable cache below its `max_bytes` evicted, because a node was full",
     "settings_refused": "a cache's settings were refused because a partition had its keys",
     "settings_repaired": "a cache with different settings in its partitions became durable",
     "settings_deleted": "a cache's settings were deleted in all partitions",
@@ -212,6 +214,8 @@ class NodePaths:
                 yield "mixed_cache_modes"
             if home.machine.evictions or volatile.evictions:
                 yield "eviction"
+            if ROOMY_CACHE.name in home.machine.evictions:
+                yield "eviction_for_room"
             if home.invalidations.counts["lease_waits"]:
                 yield "lease_wait"
             if home.writes.counts["recalls"] and home.writes.counts["write_backs"]:

@@ -8,7 +8,9 @@ from functools import partial
 from .....clients.core.cache.plugin import CacheClientPlugin
 from .....clients.core.core import Core
 from ..checkers.cache import EXPIRING, HOT_KEYS, KEYS
+from ..mix import ROOMY_CACHE
 from .cache_calls import CacheCalls
+from .memory_pressure import squeeze_caches
 from .process import Process
 from .write_back import WriteBackUser
 
@@ -17,12 +19,19 @@ BURST_CALLS, BURST_S = 12, 0.002
 
 CANCELS = 0.05
 
+FILL_PACE_S = 0.05
+"""A cache evicts for room only if it has several keys by the time that a node is full."""
+
 
 def start(process: Process) -> None:
     if process.scenario.caches.enabled:
         user = CacheUser(process)
         for _ in range(process.random.randint(1, 3)):
             process.spawn(user.run())
+        if ROOMY_CACHE in process.scenario.caches.modes:
+            roomy = CacheCalls(process, ROOMY_CACHE, near=0)
+            process.repeat(lambda: roomy.write(process.random.choice(KEYS)), FILL_PACE_S)
+            process.spawn(squeeze_caches(process))
 
 
 class CacheUser:

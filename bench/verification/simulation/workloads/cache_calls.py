@@ -20,10 +20,12 @@ from .....protocols.mesi.messages import (
 )
 from .....protocols.plugin import FOREVER
 from ..checkers.cache import EXPIRING, KEYS
-from ..mix import CacheMode
+from ..mix import ROOMY_CACHE, CacheMode
 from ..violation import Violation
 from .cache_tap import open_cache, tap_calls
 from .process import Process
+
+PADDING_MAX = 200
 
 
 class CacheCalls:
@@ -109,6 +111,8 @@ class CacheCalls:
         process, cache, checker = self._process, self._cache, self._checker
         draw, unique = process.random.random(), process.random.getrandbits(40)
         value = b"v%x" % unique
+        if checker.mode == ROOMY_CACHE:  # so that many writes of an existing key need room
+            value += b"." * (unique % PADDING_MAX)
         if unique % 3 == 0:
             value = HEAD_MARK + unique.to_bytes(5)
             checker.heads[value] = key
