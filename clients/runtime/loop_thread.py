@@ -194,6 +194,18 @@ class LoopThread:
         if self._loop is not None:
             self._post(self.driver.submit_quietly, call)
 
+    def send(self, *calls: Call) -> None:
+        """Start calls, and wait until they and all earlier ones have left, but not for responses.
+        What several threads send in one turn shares a frame. A no-op after close."""
+        sent = Waiter()
+        self._post(self._send, sent, *calls)
+        sent.wait()
+
+    def _send(self, sent: Waiter, *calls: Call) -> None:
+        for call in calls:
+            self.driver.submit_quietly(call)
+        asyncio.get_running_loop().call_soon(sent.set_result, None)  # after the turn's flush
+
     def cancel(self, call: Call) -> None:
         self.driver.cancelling.add(call)
         self._post(self._cancel, call)
@@ -402,6 +414,8 @@ class LoopThread:
             if step == self._submit:
                 for call in args:
                     _fail(call, CoterieError(CLOSED))
+            elif step == self._send:
+                args[0].set_result(None)
             elif step == self._start_job and not args[0].future.done():
                 args[0].future.set_result(CoterieError(CLOSED))
         self.driver.cancelling.clear()

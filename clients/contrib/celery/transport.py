@@ -507,8 +507,10 @@ class Channel(virtual.Channel):
         self._settlements.add(leased, REJECTED, reason)
         self._settlements.wait()
 
-    def _ack(self, held: Held) -> None:
-        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN)
+    def _ack(self, held: Held, now: bool = False) -> None:
+        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN, sends=not now)
+        if now:
+            self._settlements.flush(self._cluster.client._thread, request)
         if held.large_key:
             self._settlements.wait()
             if request.completed and request.result is None:  # or else it may be redelivered
@@ -541,8 +543,11 @@ class Channel(virtual.Channel):
 
     def ack_now(self, tag: int) -> None:
         """Return once the ack has left this process. Any thread may call it."""
-        self.basic_ack(tag)
-        self._settlements.flush(self._cluster.client._channel)
+        if held := self._unacked.take(tag):
+            self._count_unacked()
+            self._ack(held, now=True)
+        else:  # Celery's came first, but may be waiting for a batch.
+            self._settlements.flush(self._cluster.client._thread)
 
     def drain(self, unstarted: bool) -> None:
         """Fetch no more, and return what was fetched. With `unstarted`, also return the delivered

@@ -17,7 +17,8 @@ from .....protocols.queue.messages import RELEASE
 from ....core.queues.records import SettleRequest
 from ....errors import CoterieError
 from ....queues.message import Message
-from ....runtime.channel import Channel, on_loop
+from ....runtime.channel import Channel
+from ....runtime.loop_thread import LoopThread
 from ....runtime.sync_api import blocking
 from ..outage import Outage
 
@@ -57,13 +58,17 @@ class Settlements:
         self._is_held = False
         self._send()
 
-    def add(self, message: Message, verb: int, reason: str = "") -> SettleRequest:
+    def add(
+        self, message: Message, verb: int, reason: str = "", *, sends: bool = True
+    ) -> SettleRequest:
+        """Without `sends`, the caller must pass the result to `flush`."""
         channel, request = message._channel, message._request(verb, 0, reason)
         request.future, request.persistent = channel.future(), True
         message._mark_settled()
         with self._lock:
             self._pending.append((message, request))
-            self._unsent.append((channel, request))
+            if sends:
+                self._unsent.append((channel, request))
             if not self._is_held:
                 self._send()
         self._collect()
@@ -75,12 +80,11 @@ class Settlements:
         for message in messages:
             self.add(message, RELEASE)
 
-    def flush(self, channel: Channel) -> None:
-        """Wait until all have been written to their connections, but not for the responses."""
+    def flush(self, thread: LoopThread, *requests: SettleRequest) -> None:
+        """Wait until these and all others have left this process, but not for the responses."""
         with self._lock:
             self._send()
-        with contextlib.suppress(CoterieError):  # the client has closed
-            _Completion(channel).flush()
+        thread.send(*requests)
 
     def wait(self) -> None:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
@@ -113,7 +117,7 @@ class Settlements:
 
 
 class _Completion:
-    """Blocks a thread or greenlet until earlier requests have left, or have responses."""
+    """Blocks a thread or greenlet until earlier requests have responses."""
 
     def __init__(self, channel: Channel) -> None:
         self._impl = self
@@ -131,12 +135,7 @@ class _Completion:
         )
         return done and not any(isinstance(one.result, CoterieError) for one in requests)
 
-    @on_loop()
-    async def _flush(self) -> None:
-        self._channel.driver._send()
-
     wait = blocking(_wait)
-    flush = blocking(_flush)
 
 
 class Wakeup:
