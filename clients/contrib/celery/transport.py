@@ -103,8 +103,6 @@ class Channel(virtual.Channel):
         self._replies: list[Message] = []
         """They need no ack, because kombu deletes their queue after the last one."""
         self._auto_delete: set[str] = set()
-        self._last_exchange: str | None = None
-        """kombu declares a queue's exchange just before the queue."""
         self._transient_exchanges: set[str] = set()
         self._adoptions: dict[str, Adoption] = {}
         self._mover = Mover(self._cluster.lease)
@@ -132,7 +130,6 @@ class Channel(virtual.Channel):
                 "coterie; the transport option deadletter_queue takes messages without a route"
             )
         else:
-            self._last_exchange = exchange
             if not durable:
                 self._transient_exchanges.add(exchange)
             with self._guard(transient=not durable):
@@ -194,10 +191,9 @@ class Channel(virtual.Channel):
             return
         given = QueueArguments(queue, options.get("arguments")).declared
         auto_delete = bool(options.get("auto_delete") or options.get("exclusive"))
-        exchange, self._last_exchange = self._last_exchange, None
         # Celery adds `task_queue_max_priority` to the declarations that it makes up.
         has_arguments = auto_delete or bool(given.keys() - {"max_priority"})
-        replaces = has_arguments or not is_made_up(queue, has_own_exchange=exchange == queue)
+        replaces = has_arguments or not is_made_up(queue)
         if auto_delete:
             self._auto_delete.add(queue)
         elif replaces:

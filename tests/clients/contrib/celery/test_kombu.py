@@ -8,9 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 from celery.app.amqp import Queues
+from celery import Celery
 from kombu import Connection, Exchange, Queue
 
 import coterie
+from coterie.clients.contrib.celery.broker import bare_names
 from coterie.clients.contrib.celery.broker.arguments import MEANINGLESS
 from coterie.clients.contrib.celery.clock import Origin, convert_deadlines
 from coterie.clients.contrib.celery.cluster import Cluster, stored_name
@@ -160,12 +162,26 @@ def declared(connection):
     return transport.topology.queues()["q"], transport.cluster.queue("q").stats()["settings"]
 
 
-def bare(name):
-    """The declaration that Celery makes up for a name."""
-    return Queue(name, Exchange(name), name)
+@pytest.fixture
+def bare(monkeypatch):
+    """Returns the declaration that Celery makes up for a name."""
+    app = Celery(broker="memory://", set_as_current=False)
+    monkeypatch.setattr(bare_names, "current_app", app)
+    return app.amqp.queues.__getitem__
 
 
-def test_a_bare_name_keeps_all_arguments(connection):
+@pytest.mark.parametrize("name", ["q", "celery"])
+def test_a_declaration_that_looks_like_a_bare_name_removes_all_arguments(
+    connection, monkeypatch, name
+):
+    monkeypatch.setattr(bare_names, "current_app", Celery(set_as_current=False))
+    Queue(name, Exchange(name), name, max_length=5, message_ttl=60)(connection).declare()
+    Queue(name, Exchange(name), name)(connection).declare()
+    assert connection.transport.topology.queue(name)["ttl"] is None
+    assert connection.transport.cluster.queue(name).stats()["settings"]["max_length"] is None
+
+
+def test_a_bare_name_keeps_all_arguments(connection, bare):
     Queue("q", queue_arguments=ARGUMENTS)(connection).declare()
     before = declared(connection)
     with connection.clone() as other, other.Consumer([bare("q")]):
@@ -173,7 +189,7 @@ def test_a_bare_name_keeps_all_arguments(connection):
         assert "q" in other.transport.topology._owned  # or it could be swept under this consumer
 
 
-def test_an_abandoned_queue_passes_on_no_arguments(connection):
+def test_an_abandoned_queue_passes_on_no_arguments(connection, bare):
     with connection.clone() as other:
         Queue("q", message_ttl=5, expires=60)(other).declare()
         upkeep = other.transport.topology._thread
@@ -184,7 +200,7 @@ def test_an_abandoned_queue_passes_on_no_arguments(connection):
 
 
 @pytest.mark.parametrize("own", [{}, {"expires": 600}])
-def test_a_renewal_does_not_restore_the_arguments_of_others_after_a_delete(connection, own):
+def test_a_renewal_does_not_restore_the_arguments_of_others_after_a_delete(connection, bare, own):
     topology = connection.transport.topology
     with connection.clone() as other:
         Queue("q", queue_arguments=ARGUMENTS)(other).declare()
@@ -196,7 +212,7 @@ def test_a_renewal_does_not_restore_the_arguments_of_others_after_a_delete(conne
     assert settings["max_length"] != ARGUMENTS["x-max-length"]
 
 
-def test_senders_that_come_and_go_do_not_fill_the_list_of_owners(connection, monkeypatch):
+def test_senders_that_come_and_go_do_not_fill_the_list_of_owners(connection, bare, monkeypatch):
     monkeypatch.setattr("coterie.clients.contrib.celery.routing.topology.OWNERS_MAX", 2)
     Queue("q", expires=600)(connection).declare()
     for _ in range(3):

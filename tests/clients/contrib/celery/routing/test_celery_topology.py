@@ -376,7 +376,10 @@ def test_only_a_written_declaration_removes_an_argument(
     if role != "another app":
         monkeypatch.setattr(bare_names, "_worker_app" if role == "worker" else "current_app", app)
     Queue(name, message_ttl=600)(connection).declare()
-    app.amqp.queues[name](connection).declare()
+    if role == "worker":
+        app.amqp.queues[name](connection).declare()
+    else:
+        app.send_task("task", queue=name, connection=connection)
     assert view.queue(name)["ttl"] == (None if is_written else 600)
 
 
