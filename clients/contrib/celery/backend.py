@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import time
@@ -11,10 +12,12 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from celery import current_task, exceptions, states
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import Signature
 from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
@@ -24,12 +27,11 @@ from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from ..large_values import check_size
 from .cluster import cluster_at, stored_name
 from .deferred import RESULTS, Deferred
-from .large_messages import is_large
 from .options import refuse_slips, require_encryption
 from .results import parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping, in_worker, logger, wait_for_room
+from .retries import Retries, WorkerStopping, in_worker, logger
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
@@ -37,14 +39,16 @@ INTERVAL_MAX_S = 1.0
 READS_PER_S = 5_000
 """Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
 
-CHORD_PART = "chord part"
-"""The target of a deferred end of a chord's part. That of a deferred result is its state."""
+CHORD_START, CHORD_PART = "chord start", "chord part"
+"""The targets of a chord's deferred writes. That of a deferred result is its state."""
 PART_FIELDS = ("id", "group", "group_index", "chord", "retries", "first_chord_addition")
 """What a chord reads of a part's request."""
 
 _failing_chain = ContextVar("failing_chain", default=False)
 _awaited: ContextVar[Any] = ContextVar("awaited", default=None)
 """What `get()` waits for. Celery's `wait_for`, which subclasses override, takes an id."""
+_bodies: WeakValueDictionary[str, Any] = WeakValueDictionary()
+"""By group, the bodies of the chords that this process is starting."""
 
 
 def _check_size(result: bytes) -> None:
@@ -264,9 +268,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             _check_size(ensure_bytes(self.encode(result)))
         store = partial(self._store_state, task_id, value, state, getattr(request, "task", None))
         if state in states.READY_STATES:
-            self._store_or_defer(
-                store, state, partial(ensure_bytes, value), self._expires_for(state)
-            )
+            self._store_or_defer(store, state, lambda: value, self._expires_for(state))
             return result
         try:
             store()
@@ -298,28 +300,32 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             self._set_with_state(self.get_key_for_task(task_id), value, state)
 
     def _store_or_defer(
-        self, store: Callable[[], None], target: str, body: Callable[[], bytes], ttl: float | None
+        self,
+        store: Callable[[], None],
+        target: str,
+        body: Callable[[], str | bytes],
+        ttl: float | None = None,
     ) -> None:
-        """A worker raises `Full` only for a write that is too large to defer."""
-
-        def attempt() -> Full | None:
-            try:
-                store()
-            except Full as refusal:
-                if not in_worker() or is_large(encoded := body()):
-                    return refusal
-                self._retries.call(self.deferred.add, target, encoded, refusal, ttl)
-            return None
-
-        if refusal := wait_for_room(attempt):
-            raise refusal
+        """Only a worker defers."""
+        try:
+            store()
+        except Full as refusal:
+            if not in_worker():
+                raise
+            self._retries.call(self.deferred.add, target, ensure_bytes(body()), refusal, ttl)
 
     def store_deferred(self, target: str, body: bytes) -> None:
         """Repeat a write that was refused. Raises `Full`."""
         record = self.decode(body)
-        if target != CHORD_PART:
+        if target == CHORD_START:
+            group = record["results"] and result_from_tuple(record["results"], self.app)
+            self._chord(record["group"]).start_late(group, record["size"], record["body"])
+        elif target == CHORD_PART:
+            self._end_deferred_part(record)
+        else:
             self._store_state(record["task_id"], self.encode(record), target, None)
-            return
+
+    def _end_deferred_part(self, record: Any) -> None:
         state, result = record["state"], record["result"]
         if state in states.EXCEPTION_STATES:
             result = self.exception_to_python(result)
@@ -354,10 +360,26 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]
-        wait_for_room(self._chord(group_id).start, results)
+        if isinstance(body, Signature):
+            _bodies[group_id] = body
+
+        def record() -> Any:
+            group = self.app.GroupResult(group_id, list(results))
+            return self._start_record(group_id, body, results=group.as_tuple())
+
+        self._store_or_defer(partial(self._chord(group_id).start, results), CHORD_START, record)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        wait_for_room(self._chord(group_id).set_size, chord_size)
+        store = partial(self._chord(group_id).set_size, chord_size)
+        if (body := _bodies.get(group_id)) is None:
+            with contextlib.suppress(Full):  # A group in a header knows only a part of the size.
+                store()
+        else:
+            record = partial(self._start_record, group_id, body, size=chord_size)
+            self._store_or_defer(store, CHORD_START, record)
+
+    def _start_record(self, group_id: str, body: Any, results: Any = None, size: int = 0) -> Any:
+        return self.encode({"group": group_id, "results": results, "size": size, "body": body})
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).add(str(result.id))
@@ -371,16 +393,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         redelivered = (request.delivery_info or {}).get("redelivered")
         cancels = not stored and bool(redelivered or state != states.SUCCESS)
 
-        def record() -> bytes:
+        def record() -> Any:
             fields = {name: value for name, value in vars(request).items() if name in PART_FIELDS}
             outcome = {"state": state, "result": self.encode_result(result, state)}
-            encoded = self.encode({"request": fields, "cancels": cancels, **outcome})
-            return bytes(ensure_bytes(encoded))
+            return self.encode({"request": fields, "cancels": cancels, **outcome})
 
         store = partial(self._end_part, request, state, result, cancels)
         try:
-            # Without this part the chord would never end, so one that is too large to defer waits.
-            wait_for_room(self._store_or_defer, store, CHORD_PART, record, None)
+            self._store_or_defer(store, CHORD_PART, record)
         except TooLarge as error:
             raise EncodeError(f"{error}, or make the chord's body immutable") from error
 

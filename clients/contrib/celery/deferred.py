@@ -3,22 +3,28 @@
 By default Celery has acked a task before it runs, so a worker that gave up would lose the task's
 retry, callbacks or result. A worker that waited would starve all other tasks, even those that make
 room. So the write goes to a queue of its own, from which any worker of the site repeats it.
+
+A write that fits no message waits in pieces, in a further queue that its message names. The caches
+have large values, but they may be what is full.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 import threading
 from collections.abc import Callable
 
-from ....protocols.queue.admission import LATER_MAX_US
+from ....protocols.queue.admission import BODY_BYTES_MAX, LATER_MAX_US
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
+from ...queues.queue import Queue
 from ..workers.jobs import describe
 from .broker.arguments import UNLIMITED_DELIVERIES
+from .broker.delivery import release_soon
 from .cluster import Cluster, stored_name
-from .retries import WorkerStopping, is_outage
+from .retries import WorkerStopping, is_outage, wait_for_room
 
 logger = logging.getLogger("coterie.celery")
 
@@ -26,6 +32,8 @@ TASKS, RESULTS = "celery.deferred.tasks", "celery.deferred.results"
 TTL_MAX_S = LATER_MAX_US / 1e6
 PAUSE_S = 0.2
 """After each write that is refused again."""
+READ_S = 5
+"""The longest wait for the next piece."""
 DELAY_MAX_S = 30
 """A write waits a second longer after each refusal, up to this time."""
 
@@ -34,17 +42,43 @@ class Deferred:
     """A site's queue of refused writes. Each has a `target`, which says where its body belongs."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
-        self.queue = cluster.client.queue(
-            stored_name(name, cluster.prefix),
-            visibility=cluster.lease,
-            max_deliveries=UNLIMITED_DELIVERIES,
-        )
+        self._cluster = cluster
+        self._name = name
+        self.queue = self._queue(name)
         self._poll_s = cluster.lease
 
+    def _queue(self, name: str) -> Queue:
+        return self._cluster.client.queue(
+            stored_name(name, self._cluster.prefix),
+            visibility=self._cluster.lease,
+            max_deliveries=UNLIMITED_DELIVERIES,
+        )
+
     def add(self, target: str, body: bytes, refusal: Full, ttl: float | None = None) -> None:
-        """Raises `Full` if this queue has no room either."""
-        self.queue.put(body, headers={"target": target}, ttl=min(ttl, TTL_MAX_S) if ttl else None)
+        """If the nodes store no message either, a worker waits, since it would lose the write."""
+        if len(body) > BODY_BYTES_MAX:
+            wait_for_room(self._put_pieces, target, body)
+        else:
+            wait_for_room(self._put, target, body, ttl)
         logger.warning("A refused write waits in the queue %s: %s", self.queue.name, refusal)
+
+    def _put(self, target: str, body: bytes, ttl: float | None) -> None:
+        if ttl:
+            with contextlib.suppress(Full):  # Full nodes may still take a message without a TTL.
+                self.queue.put(body, headers={"target": target}, ttl=min(ttl, TTL_MAX_S))
+                return
+        self.queue.put(body, headers={"target": target})
+
+    def _put_pieces(self, target: str, body: bytes) -> None:
+        pieces = self._queue(name := f"{self._name}.{secrets.token_hex(12)}")
+        starts = range(0, len(body), BODY_BYTES_MAX)
+        try:
+            for start in starts:
+                pieces.put(body[start : start + BODY_BYTES_MAX])
+            self.queue.put(b"", headers={"target": target, "in": name, "pieces": str(len(starts))})
+        except Full:
+            pieces.delete()
+            raise
 
     def repeat_until(self, stopped: threading.Event, write: Callable[[str, bytes], None]) -> None:
         """Pass each target and body to `write`, until that succeeds.
@@ -65,18 +99,34 @@ class Deferred:
         with contextlib.suppress(Empty):
             while not stopped.is_set():
                 with self.queue.get(timeout=1) as message:
-                    if not _repeat(message, write):
+                    if not self._repeat(message, write):
                         return
 
+    def _repeat(self, message: Message, write: Callable[[str, bytes], None]) -> bool:
+        """Return False if the cluster has refused it again."""
+        headers = message.headers
+        try:
+            if "in" not in headers:
+                write(headers["target"], message.raw)
+            elif (pieces := self._queue(headers["in"]))._get_stats():  # or else it was written
+                write(headers["target"], _join(pieces, int(headers["pieces"])))
+                pieces.delete()
+        except Exception as error:
+            if isinstance(error, Full | Empty | WorkerStopping) or is_outage(error):
+                message.nack(min(message.deliveries, DELAY_MAX_S), reason=describe(error))
+                return False
+            logger.exception("Rejecting %r, which cannot be stored", message)
+            message.reject(describe(error))
+        return True
 
-def _repeat(message: Message, write: Callable[[str, bytes], None]) -> bool:
-    """Return False if the cluster has refused it again."""
+
+def _join(pieces: Queue, count: int) -> bytes:
+    """Leave the pieces in their queue. Raises `Empty` while another worker has leased one."""
+    held: dict[int, Message] = {}
     try:
-        write(message.headers["target"], message.raw)
-    except Exception as error:
-        if isinstance(error, Full | WorkerStopping) or is_outage(error):
-            message.nack(min(message.deliveries, DELAY_MAX_S), reason=describe(error))
-            return False
-        logger.exception("Rejecting %r, which cannot be stored", message)
-        message.reject(describe(error))
-    return True
+        while len(held) < count:
+            held |= {int(piece.id): piece for piece in pieces.get_many(count, timeout=READ_S)}
+        return b"".join(held[number].raw for number in sorted(held))
+    finally:
+        for piece in held.values():
+            release_soon(piece)

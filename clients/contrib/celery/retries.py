@@ -18,7 +18,7 @@ import mmap
 import os
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, ParamSpec, TypeVar
 
@@ -31,6 +31,7 @@ from kombu.utils.functional import retry_over_time
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full
+from .broker.declarations import being_declared
 
 logger = logging.getLogger("coterie.celery")
 
@@ -54,6 +55,8 @@ _policy: ContextVar[dict[str, Any] | None] = ContextVar("policy", default=None)
 """The retry policy of the task that a worker is sending. kombu does not pass it to a transport."""
 _defers: ContextVar[bool] = ContextVar("defers", default=False)
 """Whether that task is deferred if it is refused."""
+undeclared: ContextVar[Sequence[Any]] = ContextVar("undeclared", default=())
+"""The kombu queues that a full cache has kept that task from declaring."""
 
 
 class WorkerStopping(Reject):  # type: ignore[misc]
@@ -111,7 +114,7 @@ def _wait(seconds: float, error: BaseException) -> None:
 
 
 def wait_for_room(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """In a worker, repeat a call while it raises `Full`. For a write that cannot be deferred."""
+    """In a worker, repeat a call while it raises `Full`."""
     while True:
         try:
             return function(*args, **kwargs)
@@ -178,14 +181,27 @@ def _retry_sends(app: Any) -> None:
                 return send_task(*args, **options)
             if len(args) <= TASK_ID_POSITION:
                 options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
-            # A full cache may refuse the declaration of the task's queue.
-            attempt = functools.partial(wait_for_room, send_task, *args, **options)
+            attempt = functools.partial(_send_even_undeclared, send_task, *args, **options)
             return retries.call(attempt) if waits_out and not (retry or policy) else attempt()
         finally:
             _defers.reset(defers_token)
             _policy.reset(token)
 
     app.send_task = send
+
+
+def _send_even_undeclared(send_task: Any, /, *args: Any, **options: Any) -> Any:
+    """A full cache may refuse the declaration of the task's queue. The next send repeats that."""
+    try:
+        return send_task(*args, **options)
+    except Full:
+        if not (queues := being_declared()):
+            raise
+    token = undeclared.set(queues)
+    try:
+        return send_task(*args, **options | {"declare": []})
+    finally:
+        undeclared.reset(token)
 
 
 def _merged(default: dict[str, Any], policy: dict[str, Any] | None) -> dict[str, Any]:
@@ -201,18 +217,12 @@ def put_in_all(
 ) -> None:
     """Raises `Full`. A retry skips the queues that have the message, which Celery's would not."""
 
-    def put_or_defer(queue: str, message: Any) -> None:
-        try:
-            put(queue, message)
-        except Full as error:
-            defer(queue, message, error)
-
-    def attempt(store: Callable[[str, Any], None] = put) -> None:
+    def attempt() -> None:
         nonlocal queues
         refusals = {}
         for queue in queues:
             try:
-                store(queue, message)
+                put(queue, message)
             except Full as error:  # one stalled consumer must not cut off the others
                 refusals[queue] = error
         if queues := list(refusals):
@@ -223,10 +233,11 @@ def put_in_all(
             attempt()
         else:
             retry_over_time(attempt, Full, **{name: policy[name] for name in DEFAULT_POLICY})
-    except Full:
+    except Full as refusal:
         if not _defers.get():
             raise
-        wait_for_room(attempt, put_or_defer)
+        for queue in queues:
+            defer(queue, message, refusal)
 
 
 def _on_worker_shutdown(**_: object) -> None:

@@ -45,7 +45,7 @@ from .migration.unprefixed import MARK, Adoption, Mover
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing
-from .retries import in_worker, put_in_all
+from .retries import in_worker, put_in_all, undeclared
 from .routing.tables import Rows, memo
 from .routing.topology import Topology
 
@@ -295,7 +295,10 @@ class Channel(virtual.Channel):
             if "ticket" in headers and (name := self._unbound_route(exchange, routing_key)):
                 return [name]
             # kombu gives None if there is no exchange and no routing key.
-            return [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
+            bound = [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
+            return bound + [
+                one for one in self._undeclared(exchange, routing_key) if one not in bound
+            ]
 
         with self._guard(transient=transient):
             if exchange and routing_key == HEARTBEAT and _is_expendable(message):
@@ -303,6 +306,21 @@ class Channel(virtual.Channel):
             else:
                 queues = route()
             put_in_all(queues, put, self._defer, message)
+
+    def _undeclared(self, exchange: str, routing_key: str) -> Iterator[str]:
+        """Yield the queues that would get the message, had their declarations been stored."""
+        for queue in undeclared.get():
+            if any(
+                self._matches(binding, routing_key)
+                for binding in (queue, *queue.bindings)
+                if exchange and binding.exchange and binding.exchange.name == exchange
+            ):
+                yield queue.name
+
+    def _matches(self, binding: Any, routing_key: str) -> bool:
+        kind, exchange = self.exchange_types[binding.exchange.type], binding.exchange.name
+        table = [kind.prepare_bind("queue", exchange, binding.routing_key, None)]
+        return bool(kind.lookup(table, exchange, routing_key, None))
 
     def _unbound_route(self, exchange: str, routing_key: str) -> str | None:
         name = self._topology.replies.name_of(f"{routing_key}.{exchange}")
@@ -314,9 +332,7 @@ class Channel(virtual.Channel):
         self._store(queue, message, self._put_arguments(queue, message))
 
     def _defer(self, queue: str, message: Any, refusal: Full) -> None:
-        if large_messages.is_large(body := json.dumps(message).encode()):
-            raise refusal
-        Deferred(self._cluster, TASKS).add(queue, body, refusal)
+        Deferred(self._cluster, TASKS).add(queue, json.dumps(message).encode(), refusal)
 
     def put_deferred(self, queue: str, body: bytes) -> None:
         self._put(queue, json.loads(body))

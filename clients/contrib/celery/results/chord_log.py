@@ -12,24 +12,26 @@ start below zero by the number of parts, so that a part with a negative slot nee
 |---|---|
 | `counter` | run * 2**32 + the last slot taken |
 | a slot's number | A record, which may be a large value, or `VOID` |
-| `header` | A `Header`. Absent in run 0, which has only a saved group and digests |
+| `header` | A `Header`. Run 0 gets one from a late start, or has only a group and digests |
 | `size` | The number of parts, without added ones |
 | `added.ID`, `added` | Marks an added part; counts such marks, possibly too few |
 | `adder.ID` | Marks a task that may have added parts, in any run |
 | `waste` | How many slots are known to hold `VOID` or a repeat |
 | `renewed` | Expires when the other keys need a new TTL |
 | `claim` | Identifies the process that is sending the body |
-| `finished` | Exists once the body was sent or failed |
+| `finished` | Exists once the body was sent or failed, if there was room. `size` is then gone |
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import secrets
 import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ....errors import Full
 from ..cluster import stored_name
 from .store import Store
 
@@ -74,10 +76,19 @@ class ChordLog:
 
     def start(self, header: Header) -> None:
         self.run = 1 + secrets.randbelow(2**30)
-        self._set("header", json.dumps(header))
+        self.set_header(header)
         self._store.set(self._key("renewed"), b"", self._renewal_s)
         counter = self.run * SLOTS_PER_RUN + header.first_slot - 1
         self._store.set(self._counter, b"%d" % counter, self.ttl)
+
+    def set_header(self, header: Header) -> None:
+        self._set("header", json.dumps(header))
+
+    def leave_run(self) -> None:
+        """Go back to run 0, which needs no room."""
+        self._store.delete(self._counter)
+        self.run = 0
+        self.delete("size", "finished", "claim")
 
     def last_slot(self) -> int:
         return self._slot_of(int(self._store.get(self._counter) or 0))
@@ -148,15 +159,18 @@ class ChordLog:
         while True:
             self._store.add(key, token, seconds)
             holder = self._store.get(key)
-            if self._store.get(self._key("finished")) is not None:
+            finished, size = self._store.get_many(map(self._key, ("finished", "size")))
+            if finished is not None or size is None:
                 return False
             if holder == token:
                 return True
             time.sleep(CLAIM_POLL_S)
 
     def finish(self, slots: range, added: Iterable[str], adders: Iterable[str]) -> None:
-        self._set("finished", "")
-        self._store.touch(self._counter, self.ttl)
+        """It succeeds on a full cache too, because a repeat would send the body again."""
+        with contextlib.suppress(Full):
+            self._set("finished", "")
+            self._store.touch(self._counter, self.ttl)
         marks = (f"added.{task_id}" for task_id in added)
         self.delete("header", "size", "added", "waste", "renewed", *marks, *slots)
         self._store.delete_many(map(self._adder_key, adders))

@@ -1,9 +1,10 @@
 """What a worker sends to a full queue follows the publish retry policy, and is then deferred."""
 
 import contextlib
+import secrets
 import threading
 import uuid
-from functools import partial
+from functools import partial, partialmethod
 
 import pytest
 from celery import Celery, chord, group, states
@@ -58,6 +59,16 @@ class Site:
 
     def repeat(self):
         self.deferred._repeat_ready(threading.Event(), partial(repeating._send, self.app))
+
+    def repeat_results(self):
+        backend = self.app.backend
+        backend.deferred._repeat_ready(threading.Event(), backend.store_deferred)
+
+    def sent(self):
+        """Take the waiting tasks, and return their arguments."""
+        with self.app.connection() as connection:
+            take = partial(Queue("celery")(connection).get, no_ack=True)
+            return [message.payload[0] for message in iter(take, None)]
 
     def run_first(self):
         with self.app.connection() as connection:
@@ -133,11 +144,16 @@ def test_a_worker_that_cannot_defer_a_retry_waits_until_it_stops(cluster, monkey
     site = Site(cluster, monkeypatch, task_publish_retry=False)
     site.deferred.queue.configure(max_length=1)
     site.deferred.queue.put(b"")
+
+    def make_room_once(text, *_):
+        if text.startswith("Waiting"):
+            site.deferred.queue.purge()
+
     monkeypatch.setattr(retries, "_stopping", bytes([stops]))  # as in a worker
-    monkeypatch.setattr(retries.logger, "warning", lambda *_: site.queue("mail").purge())
+    monkeypatch.setattr(retries.logger, "warning", make_room_once)
     with pytest.raises(retries.WorkerStopping) if stops else contextlib.nullcontext():
         site.mail().delay()
-    assert site.queue("mail").qsize() == (not stops)
+    assert site.deferred.queue.qsize() == (not stops)
 
 
 @pytest.mark.parametrize("errors", [(), (coterie.Full,), (Exception,)])
@@ -177,15 +193,116 @@ def test_a_refused_result_and_its_chord_end_later(cluster, monkeypatch, fails, s
     assert (result.failed(), site.queue("celery").qsize()) == (fails, not fails)
 
 
-def test_only_a_worker_defers_a_result_and_only_one_that_fits_a_queue(cluster, monkeypatch):
-    backend = Site(cluster, monkeypatch).app.backend
+@pytest.fixture
+def worker(cluster, monkeypatch):
+    site = Site(cluster, monkeypatch, task_publish_retry=False)
+    monkeypatch.setattr("celery._state._tls.current_app", site.app)
+    monkeypatch.setattr(retries, "_stopping", bytes([1]))  # Any wait for room raises.
+    monkeypatch.setattr(deferred, "DELAY_MAX_S", 0)
+    site.first.delay()  # declares the queue
+    site.sent()
+    return site
+
+
+@contextlib.contextmanager
+def refusing(monkeypatch, word):
+    """The caches refuse the keys that contain a word."""
+
+    def write(original, cache, key, *args, **options):
+        if word in key:
+            raise coterie.Full("no memory")
+        return original(cache, key, *args, **options)
+
+    with monkeypatch.context() as patch:
+        for name in ("add", "set", "cas", "incr"):
+            patch.setattr(
+                coterie.Cache, name, partialmethod(partial(write, getattr(coterie.Cache, name)))
+            )
+        yield
+
+
+@pytest.mark.parametrize("early_parts", [0, 1, 2])
+@pytest.mark.parametrize("header", [list, iter])
+@pytest.mark.parametrize("refused", ["", "counter", "size"])
+def test_a_refused_start_of_a_chord_is_deferred(worker, monkeypatch, refused, header, early_parts):
+    with refusing(monkeypatch, refused):
+        chord(header([worker.first.s(), worker.first.s()]), worker.first.s())()
+    for _ in range(early_parts):
+        worker.run_first()
+    worker.repeat_results()
+    for _ in range(2 - early_parts):
+        worker.run_first()
+    assert worker.sent() == [[[None, None]]]
+    assert worker.app.backend.deferred.queue.stats()["acked"] == 1
+
+
+def test_a_group_in_a_header_cannot_end_a_chord_that_has_not_started(worker, monkeypatch):
     with full_caches(monkeypatch):
-        with pytest.raises(coterie.Full):
-            backend.mark_as_done("task", 1, Context(id="task"))
-        monkeypatch.setattr(retries, "_stopping", bytes(1))  # as in a worker
-        with pytest.raises(coterie.Full):
-            backend.mark_as_done("task", "x" * 2**21, Context(id="task"))
+        result = chord([worker.first.s(), worker.first.s()], worker.first.s())()
+    worker.app.backend.set_chord_size(result.parent.id, 1)
+    worker.run_first()
+    assert worker.sent() == [[]]
+
+
+def test_a_chord_whose_end_cannot_be_marked_sends_its_body_once(worker, monkeypatch):
+    result = chord([worker.first.s()], worker.first.s())()
+    with refusing(monkeypatch, "finished"):
+        worker.run_first()
+    assert worker.sent() == [[[None]]]
+    log = worker.app.backend._chord(result.parent.id)._log
+    log.last_slot()
+    log.delete("claim")  # as when it expires, while another process waits for it
+    assert not log.claim(1)
+
+
+def test_only_a_worker_defers_a_result(cluster, monkeypatch):
+    backend = Site(cluster, monkeypatch).app.backend
+    with full_caches(monkeypatch), pytest.raises(coterie.Full):
+        backend.mark_as_done("task", 1, Context(id="task"))
     assert backend.deferred.queue.qsize() == 0
+
+
+def test_a_large_result_its_chord_and_a_large_task_are_deferred(worker, monkeypatch):
+    large, backend, body = secrets.token_hex(2**20), worker.app.backend, worker.first.s()
+    [part] = (header := chord([worker.first.s()], body)().parent)
+    worker.sent()
+    with full_caches(monkeypatch):
+        request = Context(id=part.id, group=header.id, group_index=0, chord=body)
+        backend.mark_as_done(part.id, large, request)
+        worker.first.delay(large)
+        worker.repeat_results()  # A further refusal must leave the pieces whole.
+    worker.repeat_results()
+    worker.repeat()
+    assert part.result == large
+    assert worker.sent() == [[[large]], [large]]
+    site = cluster_at(backend.url)
+    names = {queue["name"].removeprefix(site.prefix) for queue in site.client.queues()}
+    assert {name for name in names if name.startswith("celery.deferred.")} == {
+        deferred.TASKS,
+        deferred.RESULTS,
+    }
+
+
+def test_a_result_is_deferred_without_its_ttl_if_only_that_fits(worker, monkeypatch):
+    def put(queue, body, original=coterie.Queue.put, **options):
+        if options.get("ttl"):
+            raise coterie.Full("delayed messages fill the nodes")
+        return original(queue, body, **options)
+
+    monkeypatch.setattr(coterie.Queue, "put", put)
+    with full_caches(monkeypatch):
+        worker.app.backend.mark_as_done("task", 1, Context(id="task"))
+    worker.repeat_results()
+    assert worker.app.AsyncResult("task").result == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "count"), [("direct", "a.b", 1), ("topic", "a.b", 1), ("topic", "b.a", 0)]
+)
+def test_a_task_reaches_a_queue_whose_declaration_is_refused(worker, monkeypatch, kind, key, count):
+    with full_caches(monkeypatch):
+        worker.first.apply_async(queue=Queue("new", Exchange("x", kind), "a.*"), routing_key=key)
+    assert worker.queue("new").qsize() == count
 
 
 def test_a_deferred_write_that_can_never_be_stored_is_a_dead_letter(cluster, monkeypatch):

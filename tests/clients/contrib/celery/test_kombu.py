@@ -7,8 +7,8 @@ import uuid
 from types import SimpleNamespace
 
 import pytest
-from celery.app.amqp import Queues
 from celery import Celery
+from celery.app.amqp import Queues
 from kombu import Connection, Exchange, Queue
 
 import coterie
