@@ -197,6 +197,7 @@ class LoopThread:
     def send(self, *calls: Call) -> None:
         """Start calls, and wait until they and all earlier ones have left, but not for responses.
         What several threads send in one turn shares a frame. A no-op after close."""
+        forks.check()
         sent = Waiter()
         self._post(self._send, sent, *calls)
         sent.wait()

@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, chord
 from celery.worker.request import Request
 
 from coterie.clients.contrib.celery import large_messages
@@ -54,6 +54,11 @@ def keep_gil(label, seconds):
 @app.task(name="sum")
 def total(numbers):
     return sum(numbers)
+
+
+@app.task(name="fan_out", bind=True)
+def fan_out(self, length):
+    return self.replace(chord([text.s(length), text.s(1)], app.signature("length")))
 
 
 @app.task(name="text")

@@ -19,8 +19,9 @@ from celery.exceptions import ChordError, TaskRevokedError
 from kombu import Exchange, Queue
 
 import coterie.clients.contrib.celery  # noqa: F401  (registers the URL scheme)
-from coterie import Empty, TooLarge
+from coterie import Empty, Full, TooLarge
 
+from support.clusters import new_cluster
 from support.processes import holds_for, until
 
 LEASE = 4
@@ -435,3 +436,24 @@ def test_a_next_step_that_its_queue_refuses_is_sent_once_there_is_room(site):
     assert first.get(WAIT) == "first"
     later.purge()
     until(later.qsize, "the next step", WAIT)
+
+
+@pytest.mark.slow
+def test_tasks_that_start_chords_on_a_full_cache_starve_no_task(tmp_path, root):
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "32MiB"}))
+        site = Site(cluster, stack, tmp_path, root, LEASE)
+        site.env["TEST_EARLY_ACK"] = "1"
+        sent = [site.task("fan_out", length).delay() for length in (1, 2**21)]
+        results = site.client.cache(f"{site.name}.celery.results")
+        for size in (500_000, 5_000, 50):
+            with pytest.raises(Full):
+                for number in range(10_000):
+                    results.set(f"filler/{size}/{number}", bytes(size))
+        site.start("worker -c 2 -n a@test --without-mingle")
+        until(lambda: site.queue.stats()["acked"] == 6, "both tasks and their parts", WAIT)
+        site.task("record", "free").apply_async(ignore_result=True)
+        until(site.runs, "the task that stores nothing", WAIT)
+        assert not any(one.ready() for one in sent)
+        results.delete_prefix("filler/")
+        assert [one.get(WAIT) for one in sent] == [2, 2**21 + 1]
