@@ -31,7 +31,7 @@ from kombu.utils.functional import retry_over_time
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full
-from .broker.declarations import being_declared
+from .declarations import being_declared
 
 logger = logging.getLogger("coterie.celery")
 

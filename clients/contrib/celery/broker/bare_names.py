@@ -13,7 +13,7 @@ from typing import Any
 
 from celery import current_app
 
-from .declarations import being_declared
+from ..declarations import being_declared
 
 _worker_app: Any = None
 
