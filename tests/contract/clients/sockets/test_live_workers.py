@@ -82,6 +82,24 @@ def test_a_block_renews_an_expired_lease_that_nobody_has_taken(queue):
     assert queue.stats()["acked"] == 1
 
 
+def test_a_task_that_is_cancelled_during_that_renewal_releases_its_message(cluster, queue):
+    async def work(message):
+        asyncio.current_task().cancel()
+        async with message:
+            pytest.fail("the block did not wait for its lease")
+
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = client.queue(queue.name, visibility=600)
+            message = await jobs.get(timeout=5)
+            await message.extend(0.2)
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.create_task(work(message))
+            return (await jobs.get(timeout=30)).body
+
+    assert asyncio.run(main()) == b"job"
+
+
 def test_a_block_starts_without_a_request_while_its_lease_is_certain(queue):
     queue.configure(visibility=600)
     queue.put_many([b"job"] * 2)
