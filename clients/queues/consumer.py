@@ -12,7 +12,6 @@ import inspect
 import os
 import sys
 import threading
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from types import TracebackType
@@ -46,21 +45,12 @@ CONCURRENCY_MAX = 10_000
 RetryDelay: TypeAlias = Duration | Sequence[Duration] | None
 
 
-def _end_extensions_on_drop(messages: list[AsyncMessage]) -> None:
-    for message in messages:
-        message._lease.receipt.is_used = weakref.ref(message)
-
-
 class AsyncMessages:
     """An iterator over a queue. Several tasks may share it."""
 
-    def __init__(
-        self, inbox: Inbox, subscription: Subscription, until_dropped: bool = False
-    ) -> None:
+    def __init__(self, inbox: Inbox, subscription: Subscription) -> None:
         self._inbox = inbox
         self._subscription = subscription
-        self._until_dropped = until_dropped
-        """Whether a lease's extensions also end when the program drops its message."""
         channel = inbox.channel
         self._driver = channel.driver
         self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
@@ -86,8 +76,6 @@ class AsyncMessages:
             if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None
             raise
-        if self._until_dropped:
-            _end_extensions_on_drop(messages)
         return messages[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
@@ -101,8 +89,6 @@ class AsyncMessages:
         )
         receiver.subscription = sub
         messages: list[AsyncMessage] = await self._inbox.receive(receiver)
-        if self._until_dropped:
-            _end_extensions_on_drop(messages)
         return messages
 
     async def close(self) -> None:

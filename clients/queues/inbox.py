@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from itertools import islice
 from typing import Any
 
@@ -46,7 +47,7 @@ class Inbox:
         if sub is not None and sub.starts_directly:
             lease = self.channel.driver.state(DirectStarts).take(self.channel, sub)
             if lease is not None:
-                return self.add([lease])
+                return self.add([lease], sub)
         while True:
             deadline = receiver.deadline
             result = await self.channel.request(receiver, True)
@@ -58,7 +59,7 @@ class Inbox:
                     raise _error(receiver, result)
                 # The process may have been frozen since the core chose them, before their report.
                 if self.channel.driver.now() < result[0].certain_until:
-                    return self.add(result, is_batch=sub is None and len(result) > 1)
+                    return self.add(result, sub)
             except BaseException:
                 self.channel.cancel(receiver)
                 raise
@@ -77,7 +78,7 @@ class Inbox:
                 raise
             if type(result) is Lease:
                 if driver.now() < result.certain_until:
-                    return self.add([result])
+                    return self.add([result], sub)
                 release(driver, result)
             elif result is not None and not self._is_replaced(receiver, result):
                 raise _error(receiver, result)
@@ -87,15 +88,17 @@ class Inbox:
         core = self.channel.driver.core
         return bool(type(result) is Unavailable and core and receiver.queue.client != core.client)
 
-    def add(self, leases: list[Lease], is_batch: bool = False) -> list[BaseMessage]:
+    def add(self, leases: list[Lease], sub: Subscription | None = None) -> list[BaseMessage]:
         messages: list[BaseMessage] = []
         unacked = self._unacked
         try:
             caller = self.caller()
-            batch = Batch(leases) if is_batch else None
+            batch = Batch(leases) if sub is None and len(leases) > 1 else None
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)
                 message._batch = batch
+                if sub is not None and sub.until_dropped:
+                    lease.receipt.is_used = weakref.ref(message)
                 messages.append(message)
                 unacked[lease.receipt] = caller
             while len(unacked) > UNACKED_MAX:

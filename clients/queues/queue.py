@@ -306,8 +306,8 @@ class AsyncQueue(Named):
         """
         if auto_extend is not None:
             return self._subscribe(auto_extend)
-        subscription = Subscription(self.name, self._defaults, auto_extend=True)
-        return AsyncMessages(self._inbox, subscription, until_dropped=True)
+        subscription = Subscription(self.name, self._defaults, auto_extend=True, until_dropped=True)
+        return AsyncMessages(self._inbox, subscription)
 
     def consume(
         self,

@@ -314,6 +314,8 @@ class Subscription(msgspec.Struct, eq=False):
     """The id of the core that `stream` belongs to."""
     starts_directly: bool = False
     """Its receivers are worker threads, which may take a message from the buffer themselves."""
+    until_dropped: bool = False
+    """A lease's extensions also end once nothing refers to its message."""
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):

@@ -408,7 +408,9 @@ def test_nothing_keeps_the_body_of_a_message_that_the_program_dropped(cluster, u
     fill(cluster, 3)
     subscription = Subscription("jobs", LONG, auto_extend=True)
     inbox = Inbox(None, Message)
-    _, acked, dropped = inbox.add(user.get("jobs", 3, subscription=subscription).result)
+    _, acked, dropped = inbox.add(
+        user.get("jobs", 3, subscription=subscription).result, subscription
+    )
     user.settle(acked._lease, ACK)
     deliveries = [acked._lease.delivery, dropped._lease.delivery]
     del acked, dropped
