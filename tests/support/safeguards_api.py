@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from coterie.clients.locks.lock import AsyncLock
 from coterie.clients.queues.time_limit import TimeLimit
+from coterie.protocols.migration import rules
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.safeguard_registry import Patch, safeguard
 
@@ -31,9 +30,5 @@ def a_time_limit_starts_with_its_handler(patch: Patch) -> None:
     common=True,
 )
 def a_block_waits_without_risking_its_locks(patch: Patch) -> None:
-    """The client aborts a deadlock's victim, although its outer blocks still run."""
-
-    async def plain(self: AsyncLock, call: Any, outer: Any, request: Any) -> Any:
-        return call, await request(call)
-
-    patch.setattr(AsyncLock, "_request_in_block", plain)
+    """The cluster aborts a deadlock's victim, although its outer blocks still run."""
+    patch.setattr(rules, "VICTIMS_KEEP_LOCKS", CLUSTER_VERSION + 1)

@@ -92,8 +92,10 @@ def test_a_late_copy_of_a_refused_request_changes_nothing():
 
 def test_a_write_waits_for_the_decision():
     cluster = SettingsCluster()
+    cluster.run(2)
+    before = cluster.logs[2].moment.number
     cluster.send(1, MAKE_VOLATILE)
-    while not cluster.logs[2].machine.declarations.prepared:
+    while cluster.logs[2].moment.number == before:
         cluster.step()
     assert cluster.call(2, Set("c", "k", b"v")).done
     assert cluster.settings("c") == [VOLATILE] * 3
