@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from types import TracebackType
 from typing import Any, TypeAlias
 
@@ -26,7 +27,7 @@ from ..arguments import (
     wait_of,
 )
 from ..callbacks import check_callback
-from ..core.queues.records import Receiver, Subscription, Unsubscribe
+from ..core.queues.records import Receipt, Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
 from ..runtime.clock import now
@@ -36,11 +37,14 @@ from ..runtime.threads import report_in_thread, running_loop
 from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .job_failures import describe_failed_job, report_failed_job
+from .keeping import is_used_beyond_loop
 from .message import HOW_TO_STOP, AsyncMessage, Message
 from .requests import make_receiver
 from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
+LOOPS_MAX = 10_000
+"""Threads or tasks whose latest message an iterator remembers."""
 
 RetryDelay: TypeAlias = Duration | Sequence[Duration] | None
 
@@ -55,8 +59,14 @@ class AsyncMessages:
         self._driver = channel.driver
         self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
         """A handler may be busy from its client's close until after the client has reopened."""
+        self._latest: dict[object, Receipt | None] = {}
+        """The message in the variable of each thread or task that has begun a loop."""
 
     def __aiter__(self) -> AsyncMessages:
+        if len(self._latest) >= LOOPS_MAX:
+            self._latest.clear()
+        if self._subscription.until_dropped:
+            self._latest[self._inbox.caller()] = None
         return self
 
     async def __anext__(self) -> AsyncMessage:
@@ -64,7 +74,12 @@ class AsyncMessages:
         if driver.reopenings > self._ends_after:
             raise StopAsyncIteration
         messages: list[AsyncMessage]
+        caller = self._inbox.caller() if self._latest else None
+        previous, reference = self._latest.get(caller), None
         try:
+            if previous is not None and not previous.settled:
+                reference = previous.is_used
+                previous.is_used = partial(is_used_beyond_loop, reference)
             if driver.is_sync:
                 receiver = Receiver(
                     key=sub.name, defaults=sub.defaults, subscription=sub, waits=True
@@ -76,6 +91,11 @@ class AsyncMessages:
             if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None
             raise
+        finally:
+            if previous is not None and reference is not None:
+                previous.is_used = reference
+        if caller in self._latest:
+            self._latest[caller] = messages[0]._lease.receipt
         return messages[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
@@ -137,6 +157,7 @@ class Messages:
         self._impl = impl
 
     def __iter__(self) -> Messages:
+        self._impl.__aiter__()
         return self
 
     _next: Callable[..., Any] = blocking(AsyncMessages.__anext__)

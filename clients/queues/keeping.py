@@ -4,14 +4,19 @@ A `with` block keeps its message. Telling the core of each block would cost a sh
 the loop. So a timer tells it of the blocks that are still running a moment later.
 
 The messages of one `get_many` wait for each other's blocks, so a block keeps them all.
+
+A loop keeps its messages until the program drops them. The loop's own variable must not count, or a
+message that the loop has skipped would stay leased until the next one arrives, perhaps for ever.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from ..core.queues.records import KeepRequest, Lease, Receipt
@@ -70,3 +75,9 @@ class RunningBlocks(ClientState):
         for lease in leases:
             if not lease.receipt.settled and not lease.receipt.auto_extend:
                 self._driver.submit_quietly(KeepRequest(key=lease.queue.name, lease=lease))
+
+
+def is_used_beyond_loop(reference: Callable[[], object]) -> bool:
+    """Whether more than a loop's variable refers to a message."""
+    message, unshared = reference(), object()
+    return message is not None and sys.getrefcount(message) > sys.getrefcount(unshared) + 1

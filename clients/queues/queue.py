@@ -301,8 +301,8 @@ class AsyncQueue(Named):
     def messages(self, *, auto_extend: bool | None = None) -> AsyncMessages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        Each lease is renewed until its message is settled, or nothing refers to it any more. With
-        `auto_extend=True`, only settling ends that. With False, only a `with` block renews a lease.
+        Each lease is renewed until its message is settled or dropped. With `auto_extend=True`, only
+        settling ends that. With False, only a `with` block renews a lease.
         """
         if auto_extend is not None:
             return self._subscribe(auto_extend)
@@ -730,8 +730,8 @@ class Queue:
     def messages(self, *, auto_extend: bool | None = None) -> Messages:
         """Return an iterator that also has `get_many(n, timeout)` and `close()`.
 
-        Each lease is renewed until its message is settled, or nothing refers to it any more. With
-        `auto_extend=True`, only settling ends that. With False, only a `with` block renews a lease.
+        Each lease is renewed until its message is settled or dropped. With `auto_extend=True`, only
+        settling ends that. With False, only a `with` block renews a lease.
         """
         return Messages(self._impl.messages(auto_extend=auto_extend))
 
