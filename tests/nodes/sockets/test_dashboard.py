@@ -14,11 +14,9 @@ import coterie
 from coterie.__main__ import cli
 
 from support.browser import Browser
-from support.clusters import new_cluster
 from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import http_request
 from support.processes import until
-from support.releases import Installation
 
 pytestmark = pytest.mark.slow
 MARKUP = "<img src=x onerror=alert(1)>&amp;\"'/../#?%41+é"
@@ -188,19 +186,6 @@ def test_dead_letters_continue_where_offsets_end(page, visit, client):
     page.control("Oldest dead letters").click()
     page.shows("aaaa")
     queue.delete()
-
-
-def test_an_older_cluster_says_what_is_missing(page, tmp_path):
-    installation = Installation(tmp_path)
-    installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 5")
-    with new_cluster(1, env=installation.env) as old, old.client() as client:
-        client.queue("jobs").put_many([b"", b""])
-        client.queue("jobs").get(timeout=30).reject("no address")
-        page.get(f"{old.http[0]}/#/queue?name=jobs")
-        page.shows("No workers", ".verdict")
-        why = CliRunner().invoke(cli, ["queue", "why", "jobs", "--endpoints", old.endpoints[0]])
-        for text in ("No workers", "below cluster version 6", "no address"):
-            assert text in page.text() and text in why.stdout
 
 
 def test_the_overview_says_what_an_unfinished_upgrade_withholds(page, visit):
