@@ -121,7 +121,7 @@ def test_an_interrupted_purge_drops_all_messages_or_none(release, first, today, 
         nodes.start(n, today)
     with coterie.Client(nodes.endpoints, timeout=WAIT_S) as client:
         backlog = client.queue(BACKLOG)
-        backlog.configure(max_deliveries=7)  # once this commits, the purge is decided
+        backlog.resume()  # once this commits, the purge is decided
         ready = backlog.stats()["ready"]
         assert ready in (0, full_disks.COUNTS[BACKLOG])
         for n in {FULL, SURVIVOR, DEAD}.difference(first):

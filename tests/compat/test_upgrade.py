@@ -242,9 +242,8 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
         newer.application("check", cluster.endpoints)
 
 
-@pytest.mark.usefixtures("old_source")
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
-def test_old_and_empty_disks_are_refilled_across_versions(versions, release, request, tmp_path):
+def test_old_and_empty_disks_are_refilled_across_versions(versions, old, release, request, tmp_path):
     installations = [request.getfixturevalue(version) for version in versions]
     use_body_files(*installations)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
@@ -254,7 +253,7 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, release, req
         nodes.processes[2].send_signal(signal.SIGSTOP)
         shutil.copytree(tmp_path / "node2", tmp_path / "copy")
         nodes.processes[2].send_signal(signal.SIGCONT)
-        installations[0].application("write", nodes.endpoints, release)
+        old.application("write", nodes.endpoints, release)
         nodes.wipe(2)
         (tmp_path / "copy").rename(tmp_path / "node2")
         nodes.start(2, installations[2])
@@ -263,7 +262,7 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, release, req
         nodes.start(2, installations[2])
         until(nodes.replicated, "the refill of the empty disk", 60)
         mixed_backlog.wait_until_on_disk(tmp_path / "node2")
-        installations[0].application("check", nodes.endpoints, release)
+        old.application("check", nodes.endpoints, release)
 
 
 def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):

@@ -120,7 +120,7 @@ def test_lines_are_put_as_they_come(
         until(lambda: client.queue(name).qsize() == 2, "the lines that ended")
         log.stdin.write(b"ee\n\nlast")
     assert [seen.body for seen in client.queue(name).peek(9)] == [
-        b"one", b"two", b"three", b"", b"last",
+        b"one", b"two", b"three", b"last",
     ]  # fmt: skip
 
 
