@@ -243,7 +243,9 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
 
 
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
-def test_old_and_empty_disks_are_refilled_across_versions(versions, old, release, request, tmp_path):
+def test_old_and_empty_disks_are_refilled_across_versions(
+    versions, old, release, request, tmp_path
+):
     installations = [request.getfixturevalue(version) for version in versions]
     use_body_files(*installations)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:

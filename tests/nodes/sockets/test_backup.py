@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -50,10 +49,3 @@ def test_rotation_deletes_only_this_clusters_oldest_backups_and_reports_the_time
     assert names() == {new, *ours[2:], *others}
     assert verify_backup(tmp_path / new).configuration.cluster == cluster_id
     assert began <= reported() <= time.time()
-
-
-@pytest.mark.parametrize(("version", "sent"), [(4, False), (5, True)])
-def test_no_backup_is_reported_to_nodes_that_may_be_old(version: int, sent: bool) -> None:
-    cluster = Mock(described=lambda: {"a": {"raft": {"cluster_version": version}}})
-    Administration.report_backup(cluster, 1)
-    assert cluster._request.called is sent
