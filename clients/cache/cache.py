@@ -54,7 +54,7 @@ from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
-from .heads import note_head
+from .heads import heads_of_caller
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
     AT_ONCE,
@@ -511,6 +511,7 @@ class AsyncCache(Named):
         return Call(PLUGIN, operation, key=partition_key(name))
 
     async def _write(self, operation: Any, kind: type[T], expires_at: float | None = None) -> T:
+        heads = heads_of_caller()
         call = self._write_call(operation)
         call.expires_at = expires_at
         if self._wanted:
@@ -519,7 +520,7 @@ class AsyncCache(Named):
             await self._open_near()
         result = await self._channel.request(call, True)
         if type(result) is mesi.Written and result.head is not None:
-            note_head(operation.key, result.head)
+            heads[operation.key] = result.head
         if type(result) is Failure and _is_lost_set(operation, result):
             deleted = await self._write(mesi.Delete(self.name, operation.key), mesi.Written)
             if not deleted.version:  # A durable cache gives an absent key none.
@@ -534,6 +535,7 @@ class AsyncCache(Named):
         return expect(result, kind)
 
     async def _write_all(self, operations: list[Any]) -> list[Any]:
+        heads = heads_of_caller()
         calls = await self._map(self._write_call, operations)
         if self._wanted:
             await self._declare(self._wanted, writing=True)
@@ -547,7 +549,7 @@ class AsyncCache(Named):
                 results[n] = result
         for operation, result in zip(operations, results, strict=True):
             if type(result) is mesi.Written and result.head is not None:
-                note_head(operation.key, result.head)
+                heads[operation.key] = result.head
         all_written((operation.key for operation in operations), results)
         return results
 

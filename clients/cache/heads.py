@@ -12,9 +12,13 @@ T = TypeVar("T")
 _found: ContextVar[dict[str, bytes] | None] = ContextVar("found_heads", default=None)
 
 
-def note_head(key: str, head: bytes) -> None:
-    if (found := _found.get()) is not None:
-        found[key] = head
+def heads_of_caller() -> dict[str, bytes]:
+    """Return where a write notes its heads, by key.
+
+    Call it before the first `await`: a sync client may resume a call in another caller's context.
+    """
+    found = _found.get()
+    return {} if found is None else found
 
 
 def with_heads(

@@ -250,7 +250,7 @@ def test_a_value_beyond_the_nodes_memory_evicts_nothing():
 
 
 def test_nodes_that_report_no_heads_give_the_same_values(cache, monkeypatch):
-    monkeypatch.setattr(caches, "note_head", lambda *_: None)
+    monkeypatch.setattr(caches, "heads_of_caller", dict)
     assert cache.set("k", A, 50) and cache.set("k", B, 50) and cache.persist("k")
     assert [cache.raw.ttl(part) for part in parts(cache)] == [None] * 3
     del cache.raw[parts(cache)[0]]
