@@ -52,6 +52,7 @@ from ..core.queues.records import (
     DEFAULT_SETTINGS,
     FIELDS,
     PLUGIN,
+    FullSettings,
     JoinRequest,
     PutRequest,
     SettleRequest,
@@ -181,7 +182,7 @@ class AsyncQueue(Named):
         self.name = name
         self._channel = channel
         self._now, self._wall = channel.driver.now, channel.driver.host.wall
-        self._defaults = defaults
+        self._defaults = defaults.as_defaults() if type(defaults) is FullSettings else defaults
         encoder = encoder_of(codec)
         self._encode = None if codec is None else encoder.encode
         self._loads = encoder.loads
@@ -387,6 +388,11 @@ class AsyncQueue(Named):
 
     def _use_settings(self, declaration: Declaration) -> None:
         self._defaults = PassedSettings(declaration)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Add the passed settings, which the queue got after its constructor."""
+        make, (channel, name, *others) = super().__reduce__()
+        return make, (channel, name, FullSettings.of(self._defaults), *others[1:])
 
     async def _create(self) -> Declared:
         stored: Declared = await self._request(

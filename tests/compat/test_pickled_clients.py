@@ -1,5 +1,7 @@
 """During a deploy, a task's arguments travel between processes of two releases."""
 
+import pickle
+
 import pytest
 
 from support.releases import PREVIOUS, Installation
@@ -27,3 +29,11 @@ def test_each_release_loads_the_others_pickles(cluster, tmp_path, old_source):
     for writer, reader in (old, new), (new, old):
         pickled = writer.run("-c", DUMP, ",".join(cluster.endpoints))
         assert reader.run("-c", LOAD, pickled.strip()).strip() == "b'value' 0 no room"
+
+
+def test_a_pickled_queue_keeps_the_settings_that_were_passed(client, name):
+    queue = client.queue(name, max_deliveries=1, codec="json")
+    copy = pickle.loads(pickle.dumps(queue))  # noqa: S301
+    copy.put([1])
+    assert copy.stats()["settings"]["max_deliveries"] == 1 and copy.stats()["configured"] == []
+    assert copy.get(timeout=30).body == [1]

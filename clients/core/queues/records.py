@@ -8,6 +8,7 @@ from itertools import repeat
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message, Query
@@ -19,8 +20,10 @@ from ....protocols.queue.messages import (
     QueueSettings,
     Row,
     Settlement,
+    SomeSettings,
     Take,
 )
+from ....protocols.queue.settings import values_of
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .declarations import Defaults, PassedSettings, expected_by, merged
@@ -133,6 +136,29 @@ FIELDS = {
     "dead_retention": "dead_retention_us",
 }
 """The field of `SomeSettings` for each keyword of `Client.queue`."""
+
+
+class FullSettings(QueueSettings, frozen=True):
+    """A queue object's settings, as it pickles. Waiting tasks hold these, so the name, module and
+    fields must not change.
+
+    `given` names the keywords of `Client.queue` that the program passed.
+    """
+
+    dead_retention_us: int = 0
+    given: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, defaults: Defaults) -> FullSettings:
+        values = {}
+        if isinstance(defaults, PassedSettings):
+            values = values_of(defaults.declaration.passed)
+        given = tuple(keyword for keyword, field in FIELDS.items() if field in values)
+        return replace(cls(given=given), **values)
+
+    def as_defaults(self) -> Defaults:
+        values = {FIELDS[keyword]: getattr(self, FIELDS[keyword]) for keyword in self.given}
+        return PassedSettings(Declaration(SomeSettings(**values))) if values else DEFAULT_SETTINGS
 
 
 def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
