@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from celery import signals
-from kombu import Queue
+from kombu.entity import Queue
 
 _declared: ContextVar[Any] = ContextVar("declared", default=None)
 

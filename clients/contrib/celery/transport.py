@@ -318,7 +318,8 @@ class Channel(virtual.Channel):
                 yield queue.name
 
     def _matches(self, binding: Any, routing_key: str) -> bool:
-        kind, exchange = self.exchange_types[binding.exchange.type], binding.exchange.name
+        kind: Any = self.exchange_types[binding.exchange.type]
+        exchange = binding.exchange.name
         table = [kind.prepare_bind("queue", exchange, binding.routing_key, None)]
         return bool(kind.lookup(table, exchange, routing_key, None))
 
