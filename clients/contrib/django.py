@@ -54,7 +54,10 @@ def _setting(name: str) -> Any:
 
 
 def _check_placement(params: Mapping[str, Any]) -> None:
-    """Django ignores unknown keys beside OPTIONS. It has a TIMEOUT of its own there."""
+    """Refuse an option that stands outside OPTIONS, where Django would ignore it.
+
+    TIMEOUT may stand there, because Django has a setting of that name.
+    """
     for name in params:
         if name != "TIMEOUT" and name.lower() in (*CACHE_OPTIONS, *CLIENT_OPTIONS, *OWN_OPTIONS):
             raise ValueError(f"{name} has no effect beside OPTIONS; move it into OPTIONS")

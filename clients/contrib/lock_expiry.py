@@ -28,7 +28,10 @@ def expiry_cache_name(scope: str) -> str:
 
 
 class LockExpiry(NamedTuple):
-    """The key `name` in a cache that evicts nothing. Each call goes through `guard`."""
+    """Keeps a lock taken until its timeout, even after its holder has ended.
+
+    It is the key `name` in a cache that evicts nothing. Each call goes through `guard`.
+    """
 
     cache: Cache
     name: str

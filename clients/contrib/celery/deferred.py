@@ -55,7 +55,10 @@ class Deferred:
         )
 
     def add(self, target: str, body: bytes, refusal: Full, ttl: float | None = None) -> None:
-        """If the nodes store no message either, a worker waits, since it would lose the write."""
+        """Store a refused write in the queue of deferred writes.
+
+        If the nodes refuse that too, wait for room, because giving up would lose the write.
+        """
         if len(body) > BODY_BYTES_MAX:
             wait_for_room(self._put_pieces, target, body)
         else:
