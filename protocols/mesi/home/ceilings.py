@@ -14,7 +14,7 @@ from ..messages import Evict
 from .backend import Callback, Host, internal_command
 
 EVICTED_DIVISOR = 2
-"""One write may evict at most half of what its cache has in the partition."""
+"""One write may evict at most half of its cache's other rows in the partition."""
 
 
 class Ceilings:
@@ -25,8 +25,11 @@ class Ceilings:
         self._due: dict[str, None] = {}
         self._proposed: Counter[str] = Counter()
 
-    def admit(self, cache: str, more: int) -> bool:
-        """Arrange that a write evicts as much as it adds. Return False if it cannot."""
+    def admit(self, cache: str, more: int, replaced: int) -> bool:
+        """Arrange that a write evicts as much as it adds. Return False if it cannot.
+
+        `replaced` is the memory of the row that the write replaces, which makes no room.
+        """
         home = self._home
         table = home.machine.tables.get(cache)
         if table is None or not home.machine.share_of(cache):
@@ -34,7 +37,7 @@ class Ceilings:
         if not home.port.moment(home.group).supports(features.EVICTION_FOR_ROOM):
             return False
         ceiling = self._ceilings.get(cache, table.memory)
-        if more > ceiling // EVICTED_DIVISOR:
+        if more > (ceiling - replaced) // EVICTED_DIVISOR:
             return False
         self._ceilings[cache] = ceiling
         self._due[cache] = None

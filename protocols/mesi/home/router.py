@@ -179,13 +179,13 @@ class Router(Backend):
         if repeat and (repeat in self._admitted_keys or write.recorded(self._machine)):
             return None
         refusal = self._quotas.admit(write.request, cache, more)
-        if refusal is not None and self._ceilings.admit(cache, more):
-            return None
-        if refusal is None:
-            self._admitted[write.identity] = cache, more
-            if repeat:
-                self._admitted_keys[repeat] = None
-        return refusal
+        if refusal is not None:
+            replaced = 0 if row is None else memory_needed(key, row.value)
+            return None if self._ceilings.admit(cache, more, replaced) else refusal
+        self._admitted[write.identity] = cache, more
+        if repeat:
+            self._admitted_keys[repeat] = None
+        return None
 
     def written(self, writes: Sequence[Write]) -> None:
         for write in writes if self._admitted else ():

@@ -125,3 +125,17 @@ def test_older_volatile_values_never_exceed_a_given_limit():
     memory.evict()
     memory.durable = LIMIT
     assert memory.excess() == 1_000
+
+
+def test_a_row_that_grows_on_a_full_node_evicts_at_most_half_of_the_others():
+    cluster, _ = limited()
+    cluster.call(1, Configure("pages", durable=True, max_bytes=3 * LIMIT, partitions=3))
+    for n in range(10):
+        assert cluster.call(1, Set("pages", f"session{n}", bytes(500))).done
+    assert cluster.call(1, Set("pages", "page", bytes(30_000))).done
+    assert fill(cluster).code is Code.FULL
+    refusal = cluster.call(1, Set("pages", "page", bytes(40_000)))
+    assert cluster.call(1, Size("pages")).count == 11
+    assert refusal.code is Code.FULL
+    assert cluster.call(1, Set("pages", "page", bytes(32_000))).done
+    assert "page" in cluster.logs[1].machine.tables["pages"].rows
