@@ -149,7 +149,8 @@ class BaseMessage:
                 await self._settle(EXTEND, length_us)
                 length_us = min(2 * length_us, VISIBILITY_MAX_US)  # for a slow response
         except StaleLease:
-            self._mark_settled()
+            # It stays unsettled, or a second `with` would skip this check and run its block.
+            self._unacked.pop(self._lease.receipt, None)
             raise StaleLease(
                 f"the lease of {self!r} ended before its block began, and another worker may have "
                 "it; skip it, and enter the block sooner or raise the queue's visibility"

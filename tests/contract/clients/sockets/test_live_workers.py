@@ -52,10 +52,13 @@ def wait_for_expiry(queue):
 
 def test_no_block_starts_for_a_message_that_another_worker_has(queue):
     lost, current = queue.get(timeout=5), queue.get(timeout=30)
-    with pytest.raises(coterie.StaleLease, match="before its block began"), lost:
-        pytest.fail("the job ran twice")
+    for _attempt in range(2):
+        with pytest.raises(coterie.StaleLease, match="before its block began"), lost:
+            pytest.fail("the job ran twice")
     with current:
         assert current.deliveries == 2
+    with pytest.raises(ValueError, match="too many times"):
+        queue.task_done()
 
 
 @pytest.mark.slow
