@@ -10,7 +10,8 @@ DUMP = """
 import coterie, pickle, sys
 with coterie.Client(sys.argv[1].split(",")) as client:
     client.cache("pickled")["key"] = b"value"
-    parts = client, client.cache("pickled"), client.queue("pickled"), client.lock("pickled")
+    queue = client.queue(sys.argv[2], max_deliveries=1)
+    parts = client, client.cache("pickled"), queue, client.lock("pickled")
     print(pickle.dumps((*parts, coterie.Full("no room"))).hex())
 """
 
@@ -18,7 +19,8 @@ LOAD = """
 import pickle, sys
 client, cache, queue, lock, error = pickle.loads(bytes.fromhex(sys.argv[1]))
 with client, lock:
-    print(cache["key"], queue.qsize(), error)
+    queue.put(b"job")
+    print(cache["key"], queue.stats()["settings"]["max_deliveries"], error)
 """
 
 
@@ -26,9 +28,9 @@ with client, lock:
 @pytest.mark.parametrize("release", [PREVIOUS])
 def test_each_release_loads_the_others_pickles(cluster, tmp_path, old_source):
     old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")
-    for writer, reader in (old, new), (new, old):
-        pickled = writer.run("-c", DUMP, ",".join(cluster.endpoints))
-        assert reader.run("-c", LOAD, pickled.strip()).strip() == "b'value' 0 no room"
+    for queue, writer, reader in ("pickled-by-old", old, new), ("pickled-by-new", new, old):
+        pickled = writer.run("-c", DUMP, ",".join(cluster.endpoints), queue)
+        assert reader.run("-c", LOAD, pickled.strip()).strip() == "b'value' 1 no room"
 
 
 def test_a_pickled_queue_keeps_the_settings_that_were_passed(client, name):
@@ -37,3 +39,12 @@ def test_a_pickled_queue_keeps_the_settings_that_were_passed(client, name):
     copy.put([1])
     assert copy.stats()["settings"]["max_deliveries"] == 1 and copy.stats()["configured"] == []
     assert copy.get(timeout=30).body == [1]
+
+
+def test_a_pickled_queue_keeps_a_librarys_defaults_as_defaults(client, name):
+    client.queue(name, visibility=5).put(b"job")
+    queue = client.queue(name, defaults={"visibility": 10, "max_deliveries": 1})
+    copy = pickle.loads(pickle.dumps(queue))  # noqa: S301
+    copy.put(b"job")
+    settings = copy.stats()["settings"]
+    assert (settings["visibility"], settings["max_deliveries"]) == (5, 1)

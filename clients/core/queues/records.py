@@ -23,7 +23,7 @@ from ....protocols.queue.messages import (
     SomeSettings,
     Take,
 )
-from ....protocols.queue.settings import values_of
+from ....protocols.queue.settings import DEFAULTS, all_values, values_of
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .declarations import Defaults, PassedSettings, expected_by, merged
@@ -142,7 +142,8 @@ class FullSettings(QueueSettings, frozen=True):
     """A queue object's settings, as it pickles. Waiting tasks hold these, so the name, module and
     fields must not change.
 
-    `given` names the keywords of `Client.queue` that the program passed.
+    `given` names the keywords of `Client.queue` that the program passed. The other values are
+    defaults. In a pickle of 0.8, `given` is always empty.
     """
 
     dead_retention_us: int = 0
@@ -150,15 +151,18 @@ class FullSettings(QueueSettings, frozen=True):
 
     @classmethod
     def of(cls, defaults: Defaults) -> FullSettings:
-        values = {}
-        if isinstance(defaults, PassedSettings):
-            values = values_of(defaults.declaration.passed)
-        given = tuple(keyword for keyword, field in FIELDS.items() if field in values)
-        return replace(cls(given=given), **values)
+        declaration = defaults.declaration if type(defaults) is PassedSettings else Declaration()
+        passed = values_of(declaration.passed)
+        given = tuple(keyword for keyword, field in FIELDS.items() if field in passed)
+        return replace(cls(given=given), **values_of(declaration.defaults) | passed)
 
     def as_defaults(self) -> Defaults:
-        values = {FIELDS[keyword]: getattr(self, FIELDS[keyword]) for keyword in self.given}
-        return PassedSettings(Declaration(SomeSettings(**values))) if values else DEFAULT_SETTINGS
+        values = all_values(self, self.dead_retention_us)
+        passed = {FIELDS[keyword]: values.pop(FIELDS[keyword]) for keyword in self.given}
+        defaults = {field: value for field, value in values.items() if value != DEFAULTS[field]}
+        if not (passed or defaults):
+            return DEFAULT_SETTINGS
+        return PassedSettings(Declaration(SomeSettings(**passed), SomeSettings(**defaults)))
 
 
 def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
