@@ -172,6 +172,28 @@ def test_failures_stay_text_and_one_dead_letter_is_deleted(page, visit, client):
     assert [letter.id for letter in queue.dead_letters()] == ids[1:2]
 
 
+def test_the_outcome_of_an_action_blocks_no_control(page, visit, client):
+    queue = client.queue("open/covered")
+    queue.put(b"")
+    queue.get(timeout=30).reject()
+    page.resize(1280, 300)
+    visit("queue", name=queue.name)
+    page.confirm("Pause")
+    page.shows("paused")
+    is_in_view, takes_clicks, hides_the_end = page.execute_script("""
+        const outcome = document.querySelector("#outcome"), main = document.querySelector("main");
+        scrollTo(0, 0);
+        const { left, top, bottom } = outcome.getBoundingClientRect();
+        const hit = document.elementFromPoint(left + 10, top + 10);
+        scrollTo(0, document.documentElement.scrollHeight);
+        const hides = outcome.getBoundingClientRect().top < main.getBoundingClientRect().bottom - 1;
+        return [top > 0 && bottom <= innerHeight, hit === outcome, hides];
+    """)
+    page.resize(1280, 1000)
+    queue.delete()
+    assert (is_in_view, takes_clicks, hides_the_end) == (True, False, False)
+
+
 def test_dead_letters_continue_where_offsets_end(page, visit, client):
     queue = client.queue("open/large")
     ids = [queue.put(letter * 400_000) for letter in (b"a", b"b", b"c")]
