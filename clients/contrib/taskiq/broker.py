@@ -17,6 +17,7 @@ from .cluster import Cluster
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
 from .listener import Listener
+from .tasks import DELAY_IS_GIVEN, Task
 
 
 class CoterieBroker(AsyncBroker):
@@ -24,6 +25,7 @@ class CoterieBroker(AsyncBroker):
 
     def __init__(self, url: str = "coterie://", *, queue_name: str = "taskiq") -> None:
         super().__init__()
+        self.decorator_class = Task
         self.queue_name = queue_name
         self._url = url
         self._cluster = Cluster(url)
@@ -77,7 +79,8 @@ class CoterieBroker(AsyncBroker):
 
     def _put_of(self, message: BrokerMessage, is_retry: bool) -> Put:
         delay_s = delay_of(message.labels)
-        if delay_s and not is_retry and delay_s == self._back_off_of(message.task_name):
+        is_explicit = is_retry or DELAY_IS_GIVEN in message.labels
+        if delay_s and not is_explicit and delay_s == self._back_off_of(message.task_name):
             delay_s = 0.0
         return Put.of(message.message, delay_s, priority_of(message.labels))
 

@@ -302,6 +302,7 @@ def test_a_sync_task_that_is_registered_late_gets_its_dependencies(broker):
     [
         ({"retry_on_error": True, "delay": 600}, {}, False),
         ({"retry_on_error": True, "delay": 600}, {"delay": 900}, True),
+        ({"retry_on_error": True, "delay": 600}, {"delay": 600}, True),
         ({"retry_on_error": True}, {"delay": 600}, True),
         ({"retry_on_error": False, "delay": 600}, {}, True),
         ({"delay": 600}, {}, True),
