@@ -66,6 +66,7 @@ from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
+from .pausing import wait_for_workers
 from .requests import (
     PutOptions,
     check_deliverable,
@@ -406,8 +407,12 @@ class AsyncQueue(Named):
             await self._remember_settings((await self._create()).settings)
 
     async def pause(self) -> None:
-        """Stop deliveries until `resume`. Existing leases are unaffected."""
+        """Stop deliveries until `resume`. Running jobs go on.
+
+        It returns once the workers no longer start what they have prefetched.
+        """
         await self._set_paused(True)
+        await wait_for_workers(self._channel, self._get_stats)
 
     async def resume(self) -> None:
         """Resume deliveries after `pause`."""

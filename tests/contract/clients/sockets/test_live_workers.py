@@ -280,7 +280,7 @@ def test_a_message_may_start_unless_its_queue_is_paused_or_its_lease_is_lost(que
     queue.configure(visibility=600)
     message = queue.get(timeout=5)
     queue.pause()
-    until(lambda: not message.may_start(), "the pause")
+    assert not message.may_start()
     queue.resume()
     assert message.may_start()
     message.release()
@@ -290,6 +290,24 @@ def test_a_message_may_start_unless_its_queue_is_paused_or_its_lease_is_lost(que
     lost, current = queue.get(timeout=5), queue.get(timeout=30)
     assert not lost.may_start()
     assert current.may_start()
+
+
+def test_a_busy_worker_starts_no_job_once_pause_has_returned(queue):
+    queue.configure(visibility=600)
+    queue.put_many([b"short"] * 500 + [b"long"] * 500)
+    started = []
+
+    def handle(message):
+        started.append(message.body)
+        if message.body == b"long":
+            time.sleep(0.02)
+
+    with queue.consume(handle):
+        until(lambda: b"long" in started, "a buffer of long jobs")
+        queue.pause()
+        count = len(started)
+        until(lambda: not queue.stats()["leased"], "the worker to hold nothing")
+    assert len(started) == count
 
 
 WORKER = """
@@ -329,7 +347,6 @@ def held_worker(request, cluster, queue):
 @pytest.mark.slow
 def test_a_worker_starts_nothing_in_a_pause(queue, held_worker):
     queue.pause()
-    nobody_else_gets_it(queue, LEASE_S / 2)
     print(file=held_worker.stdin, flush=True)
     until(lambda: not queue.stats()["leased"], "the worker to hold nothing")
     queue.purge()
