@@ -26,12 +26,12 @@ from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from ..large_values import check_size
 from .cluster import cluster_at, stored_name
-from .deferred import RESULTS, Deferred
+from .deferred import CHORDS, RESULTS, Deferred
 from .options import refuse_slips, require_encryption
-from .results import parents
+from .results import packed_bodies, parents
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping, in_worker, logger
+from .retries import Retries, WorkerStopping, in_worker, logger, wait_for_room
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
@@ -41,8 +41,8 @@ READS_PER_S = 5_000
 
 CHORD_START, CHORD_PART = "chord start", "chord part"
 """The targets of a chord's deferred writes. That of a deferred result is its state."""
-PART_FIELDS = ("id", "group", "group_index", "chord", "retries", "first_chord_addition")
-"""What a chord reads of a part's request."""
+PART_FIELDS = ("id", "group", "group_index", "retries", "first_chord_addition")
+"""What a chord reads of a part's request, besides the body."""
 
 _failing_chain = ContextVar("failing_chain", default=False)
 _awaited: ContextVar[Any] = ContextVar("awaited", default=None)
@@ -94,7 +94,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
-        self.deferred = Deferred(cluster, RESULTS)
+        self.deferred_results = Deferred(cluster, RESULTS)
+        self.deferred_chords = Deferred(cluster, CHORDS)
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
@@ -267,17 +268,25 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if len(value) > CHUNK_BYTES:
             _check_size(ensure_bytes(self.encode(result)))
         store = partial(self._store_state, task_id, value, state, getattr(request, "task", None))
-        if state in states.READY_STATES:
-            self._store_or_defer(store, state, lambda: value, self._expires_for(state))
-            return result
         try:
             store()
-        except Full as error:
-            if request is None or not in_worker():
+        except Full as refusal:
+            if state in states.READY_STATES and in_worker():
+                self._defer_result(task_id, ensure_bytes(value), state, refusal)
+            elif request is not None and in_worker():
+                # The task goes on, and its next state replaces this one.
+                logger.error("The state %s of task %s is not stored: %s", state, task_id, refusal)
+            else:
                 raise
-            # The task goes on, and its next state replaces this one.
-            logger.error("The state %s of task %s is not stored: %s", state, task_id, error)
         return result
+
+    def _defer_result(self, task_id: str, value: bytes, state: str, refusal: Full) -> None:
+        """Drop a result that cannot be deferred either. Its chord and callbacks have own copies."""
+        ttl = self._expires_for(state)
+        try:
+            self._retries.call(self.deferred_results.add, state, value, refusal, ttl)
+        except Full as error:
+            logger.error("The result of task %s is lost (%s): %s", task_id, state, error)
 
     def _store_state(self, task_id: str, value: Any, state: str, task_name: str | None) -> None:
         """Store a task's encoded state unless it has succeeded. The first state takes one call."""
@@ -300,26 +309,27 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             self._set_with_state(self.get_key_for_task(task_id), value, state)
 
     def _store_or_defer(
-        self,
-        store: Callable[[], None],
-        target: str,
-        body: Callable[[], str | bytes],
-        ttl: float | None = None,
+        self, store: Callable[[], None], target: str, body: Callable[[], str | bytes]
     ) -> None:
-        """Only a worker defers."""
-        try:
-            store()
-        except Full as refusal:
-            if not in_worker():
-                raise
-            self._retries.call(self.deferred.add, target, ensure_bytes(body()), refusal, ttl)
+        """Store a chord's write. Only a worker defers it, and waits if that is refused too."""
+
+        def attempt() -> None:
+            try:
+                store()
+            except Full as refusal:
+                if not in_worker():
+                    raise
+                self._retries.call(self.deferred_chords.add, target, ensure_bytes(body()), refusal)
+
+        wait_for_room(attempt)
 
     def store_deferred(self, target: str, body: bytes) -> None:
         """Repeat a write that was refused. Raises `Full`."""
         record = self.decode(body)
         if target == CHORD_START:
             group = record["results"] and result_from_tuple(record["results"], self.app)
-            self._chord(record["group"]).start_late(group, record["size"], record["body"])
+            chord_body = packed_bodies.unpack(self.app, record["body"])
+            self._chord(record["group"]).start_late(group, record["size"], chord_body)
         elif target == CHORD_PART:
             self._end_deferred_part(record)
         else:
@@ -329,7 +339,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         state, result = record["state"], record["result"]
         if state in states.EXCEPTION_STATES:
             result = self.exception_to_python(result)
-        self._end_part(Context(record["request"]), state, result, record["cancels"])
+        request = Context(record["request"], chord=packed_bodies.unpack(self.app, record["body"]))
+        self._end_part(request, state, result, record["cancels"])
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
@@ -379,7 +390,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             self._store_or_defer(store, CHORD_START, record)
 
     def _start_record(self, group_id: str, body: Any, results: Any = None, size: int = 0) -> Any:
-        return self.encode({"group": group_id, "results": results, "size": size, "body": body})
+        packed = packed_bodies.pack(self.app, body)
+        return self.encode({"group": group_id, "results": results, "size": size, "body": packed})
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).add(str(result.id))
@@ -396,7 +408,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         def record() -> Any:
             fields = {name: value for name, value in vars(request).items() if name in PART_FIELDS}
             outcome = {"state": state, "result": self.encode_result(result, state)}
-            return self.encode({"request": fields, "cancels": cancels, **outcome})
+            body = packed_bodies.pack(self.app, request.chord)
+            return self.encode({"request": fields, "body": body, "cancels": cancels, **outcome})
 
         store = partial(self._end_part, request, state, result, cancels)
         try:

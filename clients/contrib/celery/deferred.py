@@ -4,6 +4,10 @@ By default Celery has acked a task before it runs, so a worker that gave up woul
 retry, callbacks or result. A worker that waited would starve all other tasks, even those that make
 room. So the write goes to a queue of its own, from which any worker of the site repeats it.
 
+The nodes may refuse that too. A worker then waits with a task or a chord's write, but drops a
+result. Nothing limits how many results a site's tasks produce, so they have a separate queue, and
+leave the others their share of the nodes' reserve.
+
 A write that fits no message waits in pieces, in a further queue that its message names. The caches
 have large values, but they may be what is full.
 """
@@ -24,11 +28,13 @@ from ..workers.jobs import describe
 from .broker.arguments import UNLIMITED_DELIVERIES
 from .broker.delivery import release_soon
 from .cluster import Cluster, stored_name
-from .retries import WorkerStopping, is_outage, wait_for_room
+from .retries import WorkerStopping, is_outage
 
 logger = logging.getLogger("coterie.celery")
 
-TASKS, RESULTS = "celery.deferred.tasks", "celery.deferred.results"
+TASKS = "celery.deferred.tasks"
+CHORDS = "celery.deferred.chords"
+RESULTS = "celery.deferred.results"
 TTL_MAX_S = LATER_MAX_US / 1e6
 PAUSE_S = 0.2
 """After each write that is refused again."""
@@ -55,14 +61,11 @@ class Deferred:
         )
 
     def add(self, target: str, body: bytes, refusal: Full, ttl: float | None = None) -> None:
-        """Store a refused write in the queue of deferred writes.
-
-        If the nodes refuse that too, wait for room, because giving up would lose the write.
-        """
+        """Store a refused write. Raises `Full` if the nodes refuse that too."""
         if len(body) > BODY_BYTES_MAX:
-            wait_for_room(self._put_pieces, target, body)
+            self._put_pieces(target, body)
         else:
-            wait_for_room(self._put, target, body, ttl)
+            self._put(target, body, ttl)
         logger.warning("A refused write waits in the queue %s: %s", self.queue.name, refusal)
 
     def _put(self, target: str, body: bytes, ttl: float | None) -> None:

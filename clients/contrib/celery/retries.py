@@ -237,7 +237,7 @@ def put_in_all(
         if not _defers.get():
             raise
         for queue in queues:
-            defer(queue, message, refusal)
+            wait_for_room(defer, queue, message, refusal)
 
 
 def _on_worker_shutdown(**_: object) -> None:

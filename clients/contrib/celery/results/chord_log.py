@@ -111,6 +111,9 @@ class ChordLog:
         if self._store.add(self._key(f"added.{task_id}"), b"", self.ttl):
             self._store.incr_at_most_once(self._key("added"), self.ttl)
 
+    def has_addition(self, task_id: str) -> bool:
+        return self._store.get(self._key(f"added.{task_id}")) is not None
+
     def mark_adder(self, task_id: str) -> None:
         self._store.set(self._adder_key(task_id), b"", self.ttl)
 

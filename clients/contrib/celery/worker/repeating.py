@@ -29,7 +29,8 @@ class Repeating(bootsteps.StartStopStep):  # type: ignore[misc]
                 self._run(Deferred(connection.transport.site(), TASKS), partial(_send, app))
         backends = (task.backend for task in app.tasks.values())
         for backend in {one.url: one for one in backends if isinstance(one, Backend)}.values():
-            self._run(backend.deferred, backend.store_deferred)
+            self._run(backend.deferred_results, backend.store_deferred)
+            self._run(backend.deferred_chords, backend.store_deferred)
 
     def _run(self, deferred: Deferred, write: Any) -> None:
         run = partial(deferred.repeat_until, self._stopped, write)

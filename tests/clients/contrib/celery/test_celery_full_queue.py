@@ -16,11 +16,36 @@ from kombu.utils import functional
 import coterie
 from coterie.clients.contrib.celery import deferred, retries
 from coterie.clients.contrib.celery.cluster import cluster_at
+from coterie.clients.contrib.celery.results import additions
 from coterie.clients.contrib.celery.worker import repeating
 
 from support.processes import until
 
 POLICY = {"max_retries": 6, "interval_start": 0.5, "interval_step": 0, "interval_max": 0.5}
+ACCEPTED = {"application/json", "application/x-python-serialize"}
+
+
+def add_two(task):
+    task.add_to_chord(task.si())
+    task.add_to_chord(task.si())
+
+
+def add_lazily(task):
+    for part in [task.add_to_chord(task.si(), lazy=True) for _ in range(2)]:
+        part.delay()
+
+
+def add_and_retry(task):
+    add_two(task)
+    task.retry(countdown=0)
+
+
+def add_chains(task):
+    for _ in range(2):
+        task.add_to_chord(task.si() | task.si())
+
+
+ADDERS = {add.__name__: add for add in (add_two, add_lazily, add_and_retry, add_chains)}
 
 
 class Site:
@@ -44,6 +69,8 @@ class Site:
                 task.retry(queue="mail", countdown=0)
             if action == "replace":
                 task.replace(self.mail())
+            if action in ADDERS and not task.request.retries:
+                ADDERS[action](task)
 
         self.first = first
         if is_worker:
@@ -62,7 +89,8 @@ class Site:
 
     def repeat_results(self):
         backend = self.app.backend
-        backend.deferred._repeat_ready(threading.Event(), backend.store_deferred)
+        for writes in (backend.deferred_results, backend.deferred_chords):
+            writes._repeat_ready(threading.Event(), backend.store_deferred)
 
     def sent(self):
         """Take the waiting tasks, and return their arguments."""
@@ -70,9 +98,14 @@ class Site:
             take = partial(Queue("celery")(connection).get, no_ack=True)
             return [message.payload[0] for message in iter(take, None)]
 
-    def run_first(self):
+    def take(self):
         with self.app.connection() as connection:
-            message = Queue("celery")(connection).get(no_ack=True)
+            return Queue("celery")(connection).get(no_ack=True, accept=ACCEPTED)
+
+    def run_first(self):
+        self.run(self.take())
+
+    def run(self, message):
         args, kwargs, embedded = message.payload
         request = {**message.headers, **embedded, "delivery_info": message.delivery_info}
         build_tracer(self.first.name, self.first, app=self.app)(
@@ -182,13 +215,13 @@ def test_a_refused_result_and_its_chord_end_later(cluster, monkeypatch, fails, s
         cluster, monkeypatch, result_serializer=serializer, accept_content=["json", "pickle"]
     )
     monkeypatch.setattr("celery._state._tls.current_app", site.app)
-    backend, result = site.app.backend, chord([site.first.s(fails and "fail")], site.first.s())()
+    result = chord([site.first.s(fails and "fail")], site.first.s())()
     monkeypatch.setattr(retries, "_stopping", bytes(1))  # as in a worker
     with full_caches(monkeypatch):
         site.run_first()
     [part] = result.parent
     assert part.state == states.PENDING
-    backend.deferred._repeat_ready(threading.Event(), backend.store_deferred)
+    site.repeat_results()
     assert type(part.result) is (KeyError if fails else type(None)) and part.ready()
     assert (result.failed(), site.queue("celery").qsize()) == (fails, not fails)
 
@@ -233,7 +266,7 @@ def test_a_refused_start_of_a_chord_is_deferred(worker, monkeypatch, refused, he
     for _ in range(2 - early_parts):
         worker.run_first()
     assert worker.sent() == [[[None, None]]]
-    assert worker.app.backend.deferred.queue.stats()["acked"] == 1
+    assert worker.app.backend.deferred_chords.queue.stats()["acked"] == 1
 
 
 def test_a_group_in_a_header_cannot_end_a_chord_that_has_not_started(worker, monkeypatch):
@@ -255,11 +288,72 @@ def test_a_chord_whose_end_cannot_be_marked_sends_its_body_once(worker, monkeypa
     assert not log.claim(1)
 
 
+@pytest.mark.parametrize("refused", ["start", "part"])
+def test_a_deferred_body_keeps_arguments_that_results_cannot_hold(worker, monkeypatch, refused):
+    worker.app.conf.accept_content = ["json", "pickle"]
+    argument = {1: (2, 3), 4: {5}}
+    part, body = (worker.first.si(one).set(serializer="pickle") for one in (None, argument))
+    with full_caches(monkeypatch) if refused == "start" else contextlib.nullcontext():
+        chord([part], body)()
+    with full_caches(monkeypatch) if refused == "part" else contextlib.nullcontext():
+        worker.run_first()
+    worker.repeat_results()
+    assert list(worker.take().payload[0]) == [argument]
+
+
+def fill(writes):
+    writes.queue.configure(max_length=1)
+    writes.queue.put(b"", delay=600)
+
+
+def test_a_result_that_cannot_be_deferred_holds_up_no_worker(worker, monkeypatch, caplog):
+    fill(worker.app.backend.deferred_results)
+    [part] = chord([worker.first.s().set(link=worker.first.si("link"))], worker.first.s())().parent
+    with full_caches(monkeypatch):
+        worker.run_first()
+    assert f"The result of task {part.id} is lost" in caplog.text
+    worker.repeat_results()
+    assert worker.sent() == [["link"], [[None]]]
+
+
+def test_a_part_that_cannot_be_deferred_waits_for_room_in_either_place(worker, monkeypatch):
+    fill(worker.app.backend.deferred_chords)
+    chord([worker.first.s()], worker.first.s())()
+    with contextlib.ExitStack() as shortage:
+        shortage.enter_context(full_caches(monkeypatch))
+        monkeypatch.setattr(retries, "_wait", lambda *_: shortage.close())
+        worker.run_first()
+    assert worker.sent() == [[[None]]]
+
+
+@pytest.mark.parametrize("adder_ends_first", [False, True])
+@pytest.mark.parametrize("adder", ADDERS)
+def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
+    worker, monkeypatch, adder, adder_ends_first
+):
+    chord([worker.first.s(adder)], worker.mail())()
+    mail = worker.queue("mail")
+    mail.purge()
+    with full_caches(monkeypatch):
+        worker.run_first()
+    if adder_ends_first:
+        worker.repeat_results()
+    while waiting := list(iter(worker.take, None)):
+        for message in reversed(waiting) if adder_ends_first else waiting:
+            assert mail.qsize() == 0
+            worker.run(message)
+    worker.repeat_results()
+    with worker.app.connection() as connection:
+        body = Queue("mail")(connection).get(no_ack=True)
+    assert (body.payload[0], mail.qsize()) == ([[None] * 3], 0)
+    assert additions.OPTION not in body.properties
+
+
 def test_only_a_worker_defers_a_result(cluster, monkeypatch):
     backend = Site(cluster, monkeypatch).app.backend
     with full_caches(monkeypatch), pytest.raises(coterie.Full):
         backend.mark_as_done("task", 1, Context(id="task"))
-    assert backend.deferred.queue.qsize() == 0
+    assert backend.deferred_results.queue.qsize() == 0
 
 
 def test_a_large_result_its_chord_and_a_large_task_are_deferred(worker, monkeypatch):
@@ -279,6 +373,7 @@ def test_a_large_result_its_chord_and_a_large_task_are_deferred(worker, monkeypa
     names = {queue["name"].removeprefix(site.prefix) for queue in site.client.queues()}
     assert {name for name in names if name.startswith("celery.deferred.")} == {
         deferred.TASKS,
+        deferred.CHORDS,
         deferred.RESULTS,
     }
 
