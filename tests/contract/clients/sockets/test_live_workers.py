@@ -294,20 +294,21 @@ def test_a_message_may_start_unless_its_queue_is_paused_or_its_lease_is_lost(que
 
 def test_a_busy_worker_starts_no_job_once_pause_has_returned(queue):
     queue.configure(visibility=600)
-    queue.put_many([b"short"] * 500 + [b"long"] * 500)
-    started = []
+    queue.put_many([b"short"] * 500 + [b"hold"] + [b"next"] * 500)
+    started, is_holding, is_paused = [], threading.Event(), threading.Event()
 
     def handle(message):
         started.append(message.body)
-        if message.body == b"long":
-            time.sleep(0.02)
+        if message.body == b"hold":
+            is_holding.set()
+            is_paused.wait(30)
 
     with queue.consume(handle):
-        until(lambda: b"long" in started, "a buffer of long jobs")
+        assert is_holding.wait(30)
         queue.pause()
-        count = len(started)
+        is_paused.set()
         until(lambda: not queue.stats()["leased"], "the worker to hold nothing")
-    assert len(started) == count
+    assert b"next" not in started
 
 
 WORKER = """
