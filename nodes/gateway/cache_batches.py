@@ -17,7 +17,7 @@ from ...protocols.mesi.messages import Entries, Entry, Set, Written
 from ...protocols.mesi.state.machine import INTEGER_MAX
 from ...protocols.mesi.state.table import memory_needed
 from ...protocols.mesi.validation import VALUE_BYTES_MAX
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 from .batches import MANY, convert_rows, invalid_field, text_or_binary
 from .cluster import Cluster
 from .dashboard.queries import NAME, Affected, name_in_query

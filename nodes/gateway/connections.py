@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 from aiohttp import web
 
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 from .event_source import EVENT_STREAM, error_event, is_event_source
 
 CONNECTIONS_MAX = 1_024

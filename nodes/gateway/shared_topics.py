@@ -15,7 +15,7 @@ from ...clients.core.topics.records import Subscriber
 from ...clients.errors import CoterieError
 from ...clients.runtime.driver import Driver
 from ...clients.topics import AsyncSubscription, TopicMessage
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 
 BUFFER_LENGTH = 1_000
 BUFFER_BYTES = 1 << 20

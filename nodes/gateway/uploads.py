@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 from .errors import HttpError
 from .pacing import BULK_BYTES, BulkWindow
 

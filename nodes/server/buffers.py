@@ -14,10 +14,10 @@ from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
 from ...protocols.topic.plugin import TopicPlugin
 from ..engine.engine import Engine
-from ..memory_shares import MOST, Shares, shares_of
+from ..memory.budget import Limits, MemoryBudget
+from ..memory.shares import MOST, Shares, shares_of
 from ..system import map_large_blocks
 from .fair_queue import FairQueue
-from .memory_budget import Limits, MemoryBudget
 from .sender import Sender
 
 REQUEST_COPIES = 3

@@ -15,7 +15,7 @@ from ...protocols.common.load import value_bytes
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.plugin import Failure, Query, Request
 from ..engine.engine import Effects
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 
 REFUSED = Failure(
     Code.BUSY, "too many large values wait to be sent; read less at once, or retry", (OVERLOADED,)

@@ -21,7 +21,7 @@ from ...protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
-from ..memory_shares import MOST
+from ..memory.shares import MOST
 from ..monitoring.overload import OverloadMeter
 
 SERVING_S = 0.010

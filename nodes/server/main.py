@@ -15,13 +15,13 @@ from ...protocols.replica.migrations import UnsupportedVersion
 from .. import hangups
 from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
+from ..memory.watch import exit_out_of_memory, is_out_of_memory
 from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.migration.confirmation import UpgradeUnconfirmed
 from ..storage.wal import CorruptLog, ForeignLog
 from ..system import use_one_heap, use_small_stacks
 from .bootstrap_files import SecondCluster
-from .out_of_memory import exit_out_of_memory, is_out_of_memory
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
 from .stall_alarm import StallAlarm
 

@@ -40,6 +40,8 @@ from ..config.configuration import NodeConfiguration
 from ..descriptors import freed_by, with_descriptors
 from ..engine.assembly import assemble, attach_client_names, bus_codec
 from ..engine.engine import Effects, Engine
+from ..memory.budget import MemoryBudget
+from ..memory.watch import MemoryWatch, exit_out_of_memory, is_out_of_memory
 from ..monitoring import logs
 from ..monitoring.clients import ClientTracker
 from ..monitoring.counters import Counters
@@ -63,8 +65,6 @@ from .catch_up import CatchUp, backlog_of
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
-from .memory_budget import MemoryBudget
-from .out_of_memory import MemoryWatch, exit_out_of_memory, is_out_of_memory
 from .overrides import overrides
 from .peers import RETRY_S, PeerLinks
 from .permissions import enforce

@@ -88,6 +88,7 @@ PARTS = {
     "clients": Part(
         "clients/ contract/test_dead_letters.py",
         """__init__.py bus/ clients/ !clients/contrib/ nodes/*queue nodes/descriptors.py
+        nodes/memory/
         nodes/server/ protocols/common/ protocols/coordination/ protocols/lock/ protocols/mesi/
         protocols/queue/ protocols/session/ protocols/topic/ */express.py""",
     ),

@@ -12,7 +12,7 @@ from coterie.nodes.gateway import pacing, server, uploads
 from coterie.nodes.gateway.connections import Connection
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.routing import Response, Router
-from coterie.nodes.memory_shares import MOST
+from coterie.nodes.memory.shares import MOST
 
 MIB = 1 << 20
 CHUNK = 32 << 10

@@ -12,7 +12,7 @@ import uvloop
 from coterie.nodes.gateway import connections, server
 from coterie.nodes.gateway.certificate import Certificate
 from coterie.nodes.gateway.routing import Response
-from coterie.nodes.memory_shares import LEAST
+from coterie.nodes.memory.shares import LEAST
 
 from support.clusters import new_cluster
 from support.fixtures import certificate_files  # noqa: F401
@@ -101,8 +101,8 @@ def test_a_full_node_keeps_fewer_connections_with_tls(monkeypatch, tls):
 
 SMALL_SHARE = """
 from coterie.__main__ import cli
-from coterie.nodes.memory_shares import LEAST
-from coterie.nodes.server import memory_budget
+from coterie.nodes.memory.shares import LEAST
+from coterie.nodes.memory import budget as memory_budget
 
 memory_budget.shares_of = lambda *_: LEAST._replace(idempotency_records=5_000)
 cli()

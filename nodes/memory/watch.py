@@ -11,10 +11,10 @@ import os
 from typing import NoReturn
 
 from ...clients.config.parsing import describe_bytes
-from ..memory_shares import SMALLEST_NODE_BYTES
 from ..monitoring import logs
 from ..monitoring.reasons import Cause, Reason
 from ..system import resident_bytes
+from .shares import SMALLEST_NODE_BYTES
 
 EXIT_MEMORY = 71
 

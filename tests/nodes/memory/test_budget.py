@@ -5,9 +5,9 @@ import resource
 import pytest
 
 from coterie.nodes.config.configuration import NodeConfiguration
-from coterie.nodes.machine_memory import available_bytes
-from coterie.nodes.server import memory_budget
-from coterie.nodes.server.memory_budget import MemoryBudget, divide
+from coterie.nodes.memory import budget as memory_budget
+from coterie.nodes.memory.budget import MemoryBudget, divide
+from coterie.nodes.memory.machine import available_bytes
 from coterie.protocols.mesi.plugin import MesiPlugin
 
 from support.queue_leader import Harness

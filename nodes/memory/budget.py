@@ -6,7 +6,7 @@ eighth before its limit, so a runaway writer of one kind leaves room for the oth
 The pool counts their own estimates, and not the resident size, which stays high after a deletion.
 It shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
 
-The buffers' shares (`memory_shares.py`) follow what the pool has free.
+The buffers' shares (`shares.py`) follow what the pool has free.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from ...protocols.plugin import Plugin
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.queue.quotas import DISK, MEMORY
 from ..config.configuration import NodeConfiguration
-from ..machine_memory import available_bytes
-from ..memory_shares import MIB, Shares, pool_of, shares_of
 from ..system import resident_bytes
+from .machine import available_bytes
+from .shares import MIB, Shares, pool_of, shares_of
 
 RESIDENT_SHARE = 0.9
 """For the pool and all else that has been resident."""

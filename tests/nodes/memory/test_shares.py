@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.nodes import memory_shares
-from coterie.nodes.memory_shares import (
+from coterie.nodes.memory import shares as memory_shares
+from coterie.nodes.memory.shares import (
     CONNECTIONS_BYTES,
     IDLE_BYTES,
     LEAST,
@@ -46,7 +46,7 @@ HOLDERS = {
     "nodes/server/bulk_output.py turn_bytes": "unsent_output",
     "nodes/server/fair_queue.py unwritten_bytes": "requests",
     "nodes/server/housekeeping.py CACHE_BYTES": NO_MEMORY,
-    "nodes/server/memory_budget.py FREE_STEP_BYTES": NO_MEMORY,
+    "nodes/memory/budget.py FREE_STEP_BYTES": NO_MEMORY,
     "nodes/storage/room.py LOG_ROOM_BYTES": NO_MEMORY,
     "nodes/storage/snapshot_tasks.py WAITING_BYTES_MAX": "superseded_state",
     "nodes/storage/snapshots.py SYNC_BYTES": NO_MEMORY,
@@ -112,7 +112,7 @@ def test_a_large_machine_has_the_largest_shares_even_when_it_is_full():
 def test_each_large_bound_belongs_to_a_share():
     found = {f"{path} {name}" for path, text in node_sources() for name in large_constants(text)}
     assert found == set(HOLDERS), (
-        "give the new holder a share in memory_shares.py, and list it here"
+        "give the new holder a share in memory/shares.py, and list it here"
     )
     assert set(HOLDERS.values()) <= {*Shares._fields, POOL, IN_A_TURN, NO_MEMORY}
 

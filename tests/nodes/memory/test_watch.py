@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from coterie.nodes.server import out_of_memory
-from coterie.nodes.server.out_of_memory import MemoryWatch, is_out_of_memory
+from coterie.nodes.memory import watch as out_of_memory
+from coterie.nodes.memory.watch import MemoryWatch, is_out_of_memory
 from coterie.nodes.storage.disk import DiskError
 from coterie.protocols.replica.restoring import _as_damage
 

@@ -18,7 +18,7 @@ IDLE_BYTES = 72 * MIB
 """The interpreter and its libraries, with the HTTP gateway."""
 
 CONNECTIONS_BYTES = 32 * MIB
-"""The sockets and sessions of 400 clients. More of them shrink the pool (`memory_budget.py`)."""
+"""The sockets and sessions of 400 clients. More of them shrink the pool (`budget.py`)."""
 
 POOL_SHARE = 0.85
 POOL_DEDUCTION_BYTES = 96 * MIB
