@@ -32,6 +32,9 @@ SUSPECT_S = 0.2
 RESEND_S = 1.0
 """A request with no response is resent after this long, even if the leader answers others."""
 
+UNCOUNTED_BYTES_MAX = 4_096
+"""A third party's larger request always counts towards a node's memory for requests."""
+
 LINGER_US = 700_000
 """Long-poll time of a watch. Shorter than `RESEND_S`."""
 

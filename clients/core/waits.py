@@ -23,12 +23,15 @@ from ...protocols.waiting import would_block
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate, Unavailable, unexpected
 from .core import CALLS_MAX, Core
 from .plugin import Call, ClientPlugin, Deadlines, Environment
-from .policy import KEEPALIVE_S, LINGER_US, LONG_AGO
+from .policy import KEEPALIVE_S, LINGER_US, LONG_AGO, UNCOUNTED_BYTES_MAX
 
 PLUGIN = "(waits)"
 
 LOST_RACE_S = 0.02
 """The least time between two polls if another client was faster."""
+
+LINGER_BYTES = 4
+"""What `linger_us` can add to an encoded query."""
 
 
 class WaitingCall(Call, eq=False, kw_only=True):
@@ -158,6 +161,8 @@ class Waits(ClientPlugin):
         elif line.poll is None and first.attempt is None:
             assert first.ready is not None
             linger_us = LINGER_US if first.key is None else LINGER_MAX_US
+            if len(msgspec.msgpack.encode(first.ready)) > UNCOUNTED_BYTES_MAX - LINGER_BYTES:
+                linger_us = 0  # It would keep the node's memory, and its credit, from other calls.
             query = msgspec.structs.replace(first.ready, linger_us=linger_us)
             line.poll = Call(first.name, query, key=first.key, waits=True, linger_s=linger_us / 1e6)
             line.poll.done = partial(self._on_poll, line)

@@ -248,3 +248,11 @@ def test_random_faults_neither_lose_nor_duplicate_a_member(seed):
     assert taken and len(found) == len(set(found))
     crashed = [process for process in popping if not process.finishing]
     assert len(set(added) - set(found)) <= sum(map(in_doubt, crashed))
+
+
+@pytest.mark.parametrize(("length", "lingers"), [(255, True), (5_000, False)])
+def test_only_a_small_poll_stays_at_the_leader(fleet, user, length, lingers):
+    call = user.pop()
+    call.ready = sets.Peek("s" * length)
+    fleet.until(lambda: call.line is not None, 5)
+    assert bool(call.line.poll.operation.linger_us) == lingers

@@ -14,8 +14,9 @@ from typing import NamedTuple, TypeAlias
 
 from ....protocols.common.load import BYTES_PER_COST, cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
-from ..policy import LONG_AGO, SUSPECT_S
-from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
+from ....protocols.versions import is_removable
+from ..policy import LONG_AGO, SUSPECT_S, UNCOUNTED_BYTES_MAX
+from ..records import DONE, IS_QUERY, NOT_IN_FLIGHT, Call, Lane, Partition, remember
 from ..sending.control_credit import ControlCredit
 from ..sending.outbox import Outbox
 from ..sending.reservations import Demand, Reservations
@@ -60,8 +61,7 @@ class Backlog:
     def add(self, group: Partition, call: Call, too_old: float) -> bool:
         """Return False to refuse the call, because those ahead of it are `too_old` already."""
         operation = call.operation
-        # A wait would keep its room for long.
-        if call.waits or not call.cost or is_urgent(operation):
+        if not call.cost or ((call.waits or is_urgent(operation)) and self._may_overtake(call)):
             call.cost = 0
             group.unsent.append(call)
             return True
@@ -69,7 +69,8 @@ class Backlog:
         call.cost = cost_of((operation,), call.size)
         lane = group.lanes.get(call.plugin) or group.lanes.setdefault(call.plugin, Lane())
         if lane.held:
-            if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
+            is_stalled = lane.held[0].submitted_at < too_old < group.last_contact_at
+            if is_stalled and not (call.batched or call.waits):
                 return False
             lane.held.append(call)
         elif (
@@ -82,6 +83,17 @@ class Backlog:
             lane.held.append(call)
             self.holding[group.number, call.plugin] = (group, lane)
         return True
+
+    def _may_overtake(self, call: Call) -> bool:
+        """Whether an urgent or waiting call may skip the window, and go without credit.
+
+        A poll would keep its place for long. Built-in protocols bound such calls themselves.
+        """
+        if not is_removable(call.plugin):
+            return True
+        operation = call.operation
+        is_small = self._outbox.size_of(operation) <= UNCOUNTED_BYTES_MAX
+        return is_small and (IS_QUERY[type(operation)] or is_urgent(operation))
 
     def release(self, active: dict[GroupId, Partition], now: float) -> None:
         """Fill the windows. A partition's calls count at whichever node leads it now."""

@@ -160,7 +160,7 @@ class PartitionRetries:
             self.fail_timed_out(calls, group, now)
             return
         for call in list(takewhile(lambda one: one.submitted_at <= limit - self._timeout_s, calls)):
-            if not call.batched and call.state != DONE:
+            if not (call.batched or call.waits) and call.state != DONE:
                 self._calls.fail(call, held_too_long(now - call.submitted_at))
 
     def _progress_at(self, group: Partition) -> float:

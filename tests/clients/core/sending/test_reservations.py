@@ -3,20 +3,23 @@
 import msgspec
 import pytest
 
+from coterie.bus.codec import Codec, MessageTypes
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
 from coterie.clients.core.records import SENT
 from coterie.clients.errors import Unavailable
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Set, Written
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import Failure, Operation, Query
 from coterie.protocols.records import CLUSTER_VERSION
+from coterie.protocols.registry import builtin, message_types
 from coterie.protocols.session.messages import ReserveRoom, RoomReserved
 from coterie.protocols.session.reservations import Reservations
+from coterie.protocols.traits import declare
 from coterie.protocols.versions import CLUSTER as CLUSTER_NAME
 
 from support.client_harness import CLUSTER, ENDPOINTS
-from support.partition_harness import PartitionedCluster, TallyClient
+from support.partition_harness import PartitionedCluster, PingedTally, TallyClient
 
 LARGE = 100_000
 
@@ -224,3 +227,51 @@ def test_an_operation_in_group_0_times_out_while_its_leader_is_silent():
     (call,) = control_writes(client, 1, LARGE)
     client.pass_time(3)
     assert type(call.result) is Unavailable
+
+
+class Store(Operation, frozen=True, tag=6):
+    value: bytes
+
+
+@declare(urgent=True)
+class Renew(Operation, frozen=True, tag=7):
+    value: bytes
+
+
+class Poll(Query, frozen=True, tag=8):
+    value: bytes
+    linger_us: int = 0
+
+
+def blocked_client():
+    """A client of a third-party plugin, while others have all of the node's credit."""
+    nodes = SmallNodes()
+    *others, client = nodes.connect(3)
+    for other in others:
+        write(other)
+    roles = message_types((*PingedTally.messages, Store, Renew, Poll))
+    types = {one.name: MessageTypes(**message_types(one.messages)) for one in builtin()}
+    client.core.set_codec(Codec({**types, "tally": MessageTypes(**roles)}), ["tally"])
+    client.lose = lambda _, frame: b"payload" in frame
+    return nodes, client
+
+
+@pytest.mark.parametrize("kind", [Store, Renew, Poll])
+def test_a_plugins_large_call_needs_credit_even_if_it_waits_or_is_urgent(kind):
+    nodes, client = blocked_client()
+    call = Call("tally", kind(b"payload" + bytes(LARGE)), group=1, waits=kind is not Renew)
+    client.submit(call)
+    client.exchange()
+    assert call.state != SENT
+    nodes.finish()
+    assert call.state == SENT
+
+
+@pytest.mark.parametrize("kind", [Renew, Poll])
+def test_a_plugins_small_poll_or_urgent_call_overtakes_its_large_calls(kind):
+    _, client = blocked_client()
+    large = Call("tally", Store(bytes(LARGE)), group=1)
+    small = Call("tally", kind(b"payload"), group=1, waits=kind is Poll)
+    client.submit(large, small)
+    client.exchange()
+    assert large.state != SENT and small.state == SENT
