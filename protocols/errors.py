@@ -88,7 +88,8 @@ KINDS: dict[Code, Kind] = {
 
 
 NOT_REMEMBERED = "not remembered"
-"""The `detail` of a FULL returned before proposing. A duplicate may still be applied."""
+"""The `detail` of a refusal for lack of space, before proposing. A duplicate may still be
+applied."""
 
 OVERLOADED = "overloaded"
 """In the `detail` of a BUSY: the node works, but the client asked for too much at once."""

@@ -71,6 +71,7 @@ WITH_VALUES: set[type[Any]] = set()
 PREVALIDATED: set[type[Any]] = set()
 OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
 REMOVALS: dict[type[Any], bool] = {}
+ADDS_STATE: dict[type[Any], bool] = {Cancel: False}
 
 
 class Returning(Protocol[R_co]):
@@ -97,6 +98,7 @@ else:
 def declare(
     *,
     permission: Permission | None = None,
+    adds_state: bool | None = None,
     key: str | Callable[[Any], str] | None = None,
     ready: Callable[[Any], Query] | None = None,
     undo: Callable[[Any, Any], Operation] | None = None,
@@ -113,6 +115,8 @@ def declare(
     """Declare a message's traits. Each function gets the message, and must be quick.
 
     - `permission`: `reads(…)`, `writes(…)`, `ADMIN` or `ANY_USER`.
+    - `adds_state`: whether an operation can make the state larger. Such operations are refused
+      while a node is short of memory, and so are those that do not say.
     - `key`: the field or function that gives the text which selects the partition.
     - `ready`: for an operation that can fail with WOULD_BLOCK, a query that fails likewise.
     - `undo`: gets an operation and a result whose caller has left, and returns the reverse.
@@ -143,6 +147,8 @@ def declare(
     ]
     if not isinstance(permission, Permission | None):
         raise TypeError("permission must be reads(...), writes(...), ADMIN or ANY_USER")
+    if not isinstance(adds_state, bool | None):
+        raise TypeError("adds_state must be True or False")
     if not all(size is None or callable(size) for size in (items, value_bytes)):
         raise TypeError("items and value_bytes must be functions of the message")
 
@@ -153,6 +159,8 @@ def declare(
         for table, value in traits:
             if value:
                 table[kind] = value
+        if adds_state is not None:
+            ADDS_STATE[kind] = adds_state
         marks = (PREVALIDATED, prevalidated), (WITH_ITEMS, items), (WITH_VALUES, value_bytes)
         for kinds, is_declared in marks:
             if is_declared:
@@ -166,6 +174,10 @@ def key_of(request: object) -> str | None:
     """The text that selects a request's partition, if its type declares one."""
     key = KEYS.get(type(request))
     return None if key is None else key(request)
+
+
+def may_add_state(kind: type) -> bool:
+    return ADDS_STATE.get(kind, issubclass(kind, Operation))
 
 
 def label_of(kind: type) -> str:

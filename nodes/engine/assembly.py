@@ -21,6 +21,7 @@ from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
 from ...protocols.hooks import MachineHooks, hook
+from ...protocols.limits.memory import ReportMemory
 from ...protocols.placement.messages import Labels, Size
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.plugin_hosting.instance import Installed
@@ -60,7 +61,7 @@ _BuiltInHook: TypeAlias = Literal[
     "attach_body_files", "identify", "leadership_handover", "may_promote", "promotes_jointly"
 ]
 
-LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState)
+LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState, ReportMemory)
 """The messages that travel under Raft's name."""
 
 

@@ -25,7 +25,7 @@ class KeptEvents:
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
         """Each event with its prefix. The least recently used comes first."""
-        self._prefixes = Prefixes()
+        self.prefixes = Prefixes()
 
     def use(self, name: str) -> None:
         """Add an event, or make it the most recently used."""
@@ -33,18 +33,18 @@ class KeptEvents:
             self.names[name] = self.names.pop(name)
         else:
             self.names[name] = prefix_of(name)
-            self._prefixes.add(name)
+            self.prefixes.add(name)
 
     def discard(self, name: str) -> None:
         if name in self.names:
             del self.names[name]
-            self._prefixes.remove(name)
+            self.prefixes.remove(name)
 
     def to_forget(self) -> list[str]:
         """The events that must go to keep the table within its limit."""
         if len(self.names) <= EVENTS_MAX:
             return []
-        names, counts = self.names, self._prefixes.counts
+        names, counts = self.names, self.prefixes.counts
         older_half = list(islice(names, EVENTS_MAX // 2))
         forms = dict.fromkeys([(len(name), names[name]) for name in older_half])
         prefixes_by_length = Counter([length for length, _ in forms])

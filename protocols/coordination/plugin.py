@@ -12,7 +12,8 @@ from ..common.long_polls import LongPolls
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..plugin import CONTROL, Failure, GroupId, Message
+from ..plugin import CONTROL, Failure, GroupId, Message, Request
+from . import memory
 from .messages import (
     MESSAGES,
     AcquirePermit,
@@ -122,6 +123,12 @@ class CoordinationPlugin(ValidatingPlugin):
 
     def machine(self, group: GroupId) -> CoordinationTable | None:
         return CoordinationTable() if group == CONTROL else None
+
+    def adds_state(self, request: Request, operation: Any) -> bool:
+        return memory.adds_state(self._table().store, operation)
+
+    def is_small_user(self, request: Request, operation: Any) -> bool:
+        return memory.is_small_user(self._table().store, request.session, operation)
 
     def on_read(self, group: GroupId, token: Any) -> None:
         query = token.operations[0]

@@ -5,6 +5,7 @@
 - From `WARNING_SHARE`, a node reports the limit's largest user and the step. So does a refusal.
 - Nothing that frees room is ever refused.
 
-`catalog.py` lists the limits. `space.py` applies the rule to bytes, and `names.py` to names.
+`catalog.py` lists the limits. `space.py` applies the rule to bytes, `names.py` to names, and
+`memory.py` to all that a node measures.
 A built-in plugin with limits defines `shared_limits()`, which yields their `Use`.
 """

@@ -96,6 +96,10 @@ class Limit(NamedTuple):
         return Use(*words, step, used, most, name, largest.share, largest.detail)
 
 
+MEMORY = Limit(
+    "memory", "stored data and connections", "", "",
+    "delete or release what is no longer needed, or give the nodes more memory", "memory",
+)  # fmt: skip
 QUEUE_MEMORY = Limit(
     "queue_memory_bytes", "queues", "queue", "queue",
     "consume or purge the largest queue, or raise --queue-memory-bytes", "memory",

@@ -25,6 +25,9 @@ SAMPLES = 1_000
 SESSION_ALLOWANCE = 100
 """Where names belong to sessions, the reserve is for those with at most this many."""
 
+PREFIX_ALLOWANCE = 1_000
+"""A node that is short of memory keeps its reserve for prefixes with fewer names."""
+
 _ID = re.compile(r"[0-9a-fA-F]{8}|[0-9]{3}|[0-9]+$")
 _SEGMENTS = re.compile(r"(.?[^-/.:_@ ]*.?)[^-/.:_@ ]*.?")
 
@@ -73,6 +76,10 @@ class Prefixes:
         if used < limit + reserve // 2:
             return self._series.get(series, 0) < allowance
         return used < limit + reserve and self.counts.get(prefix, 0) < allowance
+
+    def has_few(self, name: str, allowance: int = PREFIX_ALLOWANCE) -> bool:
+        """Whether fewer than `allowance` names have the prefix of this one."""
+        return self.counts.get(prefix_of(name), 0) < allowance
 
     def largest(self) -> Largest:
         name = max(self.counts, key=self.counts.__getitem__, default="")

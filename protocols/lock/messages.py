@@ -26,7 +26,7 @@ REQUEST_ID_BYTES = 16
 
 
 @since(10, "request_id")
-@declare(permission=writes("name"), prevalidated=True)
+@declare(permission=writes("name"), prevalidated=True, adds_state=True)
 class Acquire(Operation, frozen=True, tag=0):
     """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).
 
@@ -62,7 +62,7 @@ class Queued(Result, frozen=True, tag=2):
     wait: int
 
 
-@declare(permission=writes("name"), prevalidated=True)
+@declare(permission=writes("name"), prevalidated=True, adds_state=False)
 class Release(Operation, frozen=True, tag=3):
     """Release a grant of this session, or fail with NOT_HELD. A wait's number withdraws the wait.
     `grant` 0 means the oldest grant made with `once`. A non-zero `token` must match."""
@@ -144,7 +144,7 @@ class ResumeGranting(Internal, frozen=True, tag=11):
     deadline_us: int
 
 
-@declare(permission=ANY_USER)
+@declare(permission=ANY_USER, adds_state=True)
 class BeginTransaction(Operation, frozen=True, tag=12):
     """Begin a transaction; returns `Begun`. A retried victim passes its old id as `first` to keep
     its age. If that id is still in use, it gets a new one."""
@@ -158,7 +158,7 @@ class Begun(Result, frozen=True, tag=13):
     transaction: int
 
 
-@declare(permission=writes("names"))
+@declare(permission=writes("names"), adds_state=True)
 class AcquireAll(Operation, frozen=True, tag=14):
     """Request 1 to 1,000 distinct locks atomically. The fields are as in Acquire.
 
@@ -190,7 +190,7 @@ class GrantAllNotification(Notification, frozen=True, tag=16):
     tokens: tuple[int, ...]
 
 
-@declare(permission=ANY_USER)
+@declare(permission=ANY_USER, adds_state=False)
 class Commit(Operation, frozen=True, tag=17):
     """End a transaction and drop its locks and waits; returns `Ended`. NOT_HELD if the session has
     no such transaction. A victim is ended too, but gets DEADLOCK."""
@@ -198,7 +198,7 @@ class Commit(Operation, frozen=True, tag=17):
     transaction: int
 
 
-@declare(permission=ANY_USER)
+@declare(permission=ANY_USER, adds_state=False)
 class Abort(Operation, frozen=True, tag=18):
     """End an owner and drop its locks and waits; always returns `Ended`. For a victim, this
     acknowledges the deadlock."""
@@ -212,7 +212,7 @@ class Ended(Result, frozen=True, tag=19):
     taken: str = ""
 
 
-@declare(permission=writes("name"))
+@declare(permission=writes("name"), adds_state=False)
 class Upgrade(Operation, frozen=True, tag=20):
     """Make a shared grant exclusive, ahead of all waiters.
 
@@ -227,7 +227,7 @@ class Upgrade(Operation, frozen=True, tag=20):
     wait: bool = True
 
 
-@declare(permission=writes("name"))
+@declare(permission=writes("name"), adds_state=False)
 class Downgrade(Operation, frozen=True, tag=21):
     """Make an exclusive grant shared and admit shared waiters. Returns `Converted` with the same
     token, or NOT_HELD."""
@@ -255,7 +255,7 @@ class AbortNotification(Notification, frozen=True, tag=23):
     failure: Failure
 
 
-@declare(permission=ANY_USER)
+@declare(permission=ANY_USER, adds_state=False)
 class Withdraw(Operation, frozen=True, tag=24):
     """Undo an acquire or upgrade by operation number, as `Cancel` does by sequence number. Returns
     `Released`, or DEADLOCK if the wait had failed (like `Cancelled.failure`)."""
@@ -264,7 +264,7 @@ class Withdraw(Operation, frozen=True, tag=24):
 
 
 @since(10, "token")
-@declare(permission=ADMIN)
+@declare(permission=ADMIN, adds_state=False)
 class ForceRelease(Operation, frozen=True, tag=25):
     """Revoke a lock from up to 1,000 holders; repeat for more. Returns `ForceReleased`. The holders
     get `RevokeNotification`, and waiters are granted. With a `token`, it revokes nothing unless the

@@ -15,7 +15,8 @@ from ..common.long_polls import LongPolls
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_queries
+from ..limits.names import SESSION_ALLOWANCE
+from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, Request, run_queries
 from .messages import (
     CLAIMS_PER_OWNER_MAX,
     MESSAGES,
@@ -104,6 +105,12 @@ class LockPlugin(ValidatingPlugin):
 
     def machine(self, group: GroupId) -> LockTable | None:
         return LockTable() if group == CONTROL else None
+
+    def is_small_user(self, request: Request, operation: Any) -> bool:
+        index, session = self._table().index, request.session
+        held = len(index.claims.get(session, ())) + len(index.transactions.get(session, ()))
+        more = len(operation.names) if type(operation) is AcquireAll else 1
+        return held + more <= SESSION_ALLOWANCE
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
         if self._is_batch(group, token):

@@ -74,7 +74,7 @@ class SessionTable(StateMachine):
     def __init__(self) -> None:
         self.sessions: dict[SessionId, Session] = {}
         self.by_client: dict[ClientId, SessionId] = {}
-        self._prefixes = Prefixes()
+        self.prefixes = Prefixes()
         self.ending: dict[SessionId, bool] = {}
         """Ended sessions that still hold resources; true if they expired or were lost."""
         self.ended = self.expirations = 0
@@ -129,7 +129,7 @@ class SessionTable(StateMachine):
         return Largest(self.name_of(session), count)
 
     def commonest_client(self) -> Largest:
-        return self._prefixes.largest()
+        return self.prefixes.largest()
 
     def of_user(self, user: int) -> list[SessionId]:
         return [number for number, one in self.sessions.items() if user_of(one.client) == user]
@@ -187,7 +187,7 @@ class SessionTable(StateMachine):
         sessions, ending = _decode(chunk)
         for session in sessions:
             self.sessions[session.number] = session
-            self._prefixes.add(session.name)
+            self.prefixes.add(session.name)
             self.by_client[session.client] = session.number
             heapq.heappush(self._heap, (session.deadline_us, session.number))
         self.ending.update(ending)
@@ -198,7 +198,7 @@ class SessionTable(StateMachine):
     def check(self) -> None:
         windows = self.replica.windows
         assert list(self.sessions) == list(windows), "each session has its window"
-        assert len(self.by_client) == len(self.sessions) == sum(self._prefixes.counts.values())
+        assert len(self.by_client) == len(self.sessions) == sum(self.prefixes.counts.values())
         for number, session in self.sessions.items():
             assert session.number == number
             assert self.by_client[session.client] == number
@@ -221,9 +221,9 @@ class SessionTable(StateMachine):
                 return Failure(Code.STALE_REQUEST, "this client has opened a newer session since")
             self._end(moment, older, expired=True, limit=STEP)  # its client has lost it
         has_reserve = moment.supports(rules.RESERVES)
-        if not self._prefixes.admits(operation.name, self.size(), SESSIONS_MAX, has_reserve):
+        if not self.prefixes.admits(operation.name, self.size(), SESSIONS_MAX, has_reserve):
             return TABLE_FULL
-        self._prefixes.add(operation.name)
+        self.prefixes.add(operation.name)
         number, deadline_us = moment.number, moment.time_us + operation.ttl_us
         self.sessions[number] = Session(
             number, client, operation.attempt, operation.ttl_us, deadline_us, operation.name
@@ -277,7 +277,7 @@ class SessionTable(StateMachine):
 
     def _end(self, moment: Moment, number: SessionId, *, expired: bool, limit: int) -> None:
         session = self.sessions.pop(number)
-        self._prefixes.remove(session.name)
+        self.prefixes.remove(session.name)
         del self.by_client[session.client]
         del self.replica.windows[number]
         self.ending[number] = expired

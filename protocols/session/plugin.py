@@ -78,6 +78,9 @@ CLIENTS_MAX = 10_000
 
 NAME_BYTES_MAX = 255
 
+SESSIONS_TO_FREE_STATE = 8
+"""Deleting a fence or an event needs a session. So each program gets this many on any node."""
+
 _MANY_WATCHERS = Failure(Code.BUSY, "too many clients watch this node; poll it instead")
 
 
@@ -106,6 +109,12 @@ class SessionPlugin(ValidatingPlugin):
 
     def machine(self, group: GroupId) -> SessionTable | None:
         return SessionTable() if group == CONTROL else None
+
+    def adds_state(self, request: Request, opening: OpenSession) -> bool:
+        return not self._table().prefixes.has_few(opening.name, SESSIONS_TO_FREE_STATE)
+
+    def is_small_user(self, request: Request, opening: OpenSession) -> bool:
+        return self._table().prefixes.has_few(opening.name)
 
     def on_request(self, request: Request) -> None:
         operations = request.operations

@@ -30,6 +30,8 @@ SUBSCRIPTIONS_MAX = 500_000
 RESERVE_DIVISOR, ALLOWANCE_DIVISOR = 8, 32
 """A full node keeps a reserve for small feeds, as for every shared limit."""
 
+SMALL_FEED_TOPICS = FEED_TOPICS_MAX // ALLOWANCE_DIVISOR
+
 LISTED_MAX = 200
 """Topics that the status lists by name."""
 
@@ -134,10 +136,14 @@ class Feeds:
         total = self._subscriptions + len(self._feeds) + added + (feed is None)
         if len(topics) + added > FEED_TOPICS_MAX:
             return NO_ROOM
-        is_small = len(topics) + added <= FEED_TOPICS_MAX // ALLOWANCE_DIVISOR
+        is_small = len(topics) + added <= SMALL_FEED_TOPICS
         most = SUBSCRIPTIONS_MAX + (SUBSCRIPTIONS_MAX // RESERVE_DIVISOR if is_small else 0)
         grows = added or feed is None
         return NODE_FULL if grows and total > most else None
+
+    def topics_of(self, group: GroupId, client: ClientId) -> int:
+        feed = self._feeds.get((group, client))
+        return 0 if feed is None else len(feed.topics)
 
     def usage(self) -> tuple[int, int]:
         """What counts towards the node's limit, and that limit."""

@@ -18,7 +18,7 @@ from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..metrics import Metric, counter, gauge
 from ..plugin import ClientId, Failure, GroupId, Message, NodeId, Port, Replicated, Request
-from .feeds import NODE_FULL, Feeds
+from .feeds import NODE_FULL, SMALL_FEED_TOPICS, Feeds
 from .messages import (
     BATCH_BYTES_MAX,
     BODY_BYTES_MAX,
@@ -75,6 +75,13 @@ class TopicPlugin(Replicated):
 
     def machine(self, group: GroupId) -> None:
         return None
+
+    def adds_state(self, request: Request, update: UpdateFeed) -> bool:
+        return bool(update.add)
+
+    def is_small_user(self, request: Request, update: UpdateFeed) -> bool:
+        held = self.feeds.topics_of(request.group, request.client)
+        return held + len(update.add) <= SMALL_FEED_TOPICS
 
     def on_request(self, request: Request) -> None:
         operations = request.operations

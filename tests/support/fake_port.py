@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.protocols.plugin import Command, Message
+from coterie.protocols.plugin import Command, MemoryShortage, Message
 
 
 class FakePort:
@@ -28,6 +28,9 @@ class FakePort:
 
     def real_time_known(self, group: int) -> bool:
         return True
+
+    def memory_shortage(self, group: int) -> MemoryShortage | None:
+        return None
 
     def send(self, to: str, message: Message) -> None:
         raise AssertionError(f"unexpected message to {to}: {message}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 
-from ....protocols.errors import definite
+from ....protocols.errors import NOT_REMEMBERED, definite
 from ....protocols.plugin import Failure, Query
 from ...errors import Indeterminate, Unavailable
 from ..calls import Completions
@@ -48,12 +48,13 @@ class ControlRetries:
         self._scheduled: list[Call] = []
 
     def on_failure(self, call: Call, failure: Failure, now: float) -> None:
-        """Schedule a retry. A non-blocking call fails once the cluster has been busy too long."""
+        """Schedule a retry. A non-blocking call fails once the cluster has been busy too long, and
+        any call if the cluster has no memory for it."""
         if definite(failure.code):
             call.copies -= 1
         busy = failure.code in CONTROL_BUSY.codes
-        late = call.copies <= 0 and now - call.submitted_at >= self._timeout_s
-        if busy and late and not call.waits:
+        late = not call.waits and now - call.submitted_at >= self._timeout_s
+        if busy and call.copies <= 0 and (late or NOT_REMEMBERED in failure.detail):
             if type(call.operation) in RELEASING:
                 self._complete(call, _release_pending(failure.text or failure.code.name))
             elif type(call.operation) in ACQUIRING:

@@ -181,7 +181,8 @@ class Router(Backend):
         refusal = self._quotas.admit(write.request, cache, more)
         if refusal is not None:
             replaced = 0 if row is None else memory_needed(key, row.value)
-            return None if self._ceilings.admit(cache, more, replaced) else refusal
+            may_evict = refusal.code is Code.FULL and self._ceilings.admit(cache, more, replaced)
+            return None if may_evict else refusal
         self._admitted[write.identity] = cache, more
         if repeat:
             self._admitted_keys[repeat] = None
