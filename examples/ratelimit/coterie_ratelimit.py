@@ -14,6 +14,7 @@ import msgspec
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure, Message, Moment, Operation, Replicated, Result
+from coterie.protocols.traits import declare
 
 BUCKETS_MAX = 100_000
 CHUNK = 1_000
@@ -21,6 +22,7 @@ FILL_S_MAX = 86_400
 """An empty bucket is full again within a day; then it is forgotten."""
 
 
+@declare(adds_state=True)
 class Take(Operation, frozen=True, tag=0):
     """Take `amount` from the bucket `key`, which holds `burst` and gains `rate_per_s`."""
 

@@ -48,7 +48,7 @@ class Counted(Result, frozen=True, tag=3):
     members: int
 
 
-@declare(permission=writes("name"), key="name")
+@declare(permission=writes("name"), key="name", adds_state=True)
 class Add(Operation, Returns[Ranked], frozen=True, tag=4):
     name: str
     member: str
@@ -56,19 +56,19 @@ class Add(Operation, Returns[Ranked], frozen=True, tag=4):
     ttl_s: float = 0.0  # 0 for no expiry
 
 
-@declare(permission=writes("name"), key="name")
+@declare(permission=writes("name"), key="name", adds_state=False)
 class Remove(Operation, Returns[Counted], frozen=True, tag=5):
     name: str
     member: str
 
 
-@declare(permission=writes("name"), key="name")
+@declare(permission=writes("name"), key="name", adds_state=False)
 @declare(ready=lambda pop: Peek(pop.name), undo=lambda pop, first: PutBack(pop.name, first))
 class Pop(Operation, Returns[First], frozen=True, tag=6):
     name: str
 
 
-@declare(permission=writes("name"), key="name")
+@declare(permission=writes("name"), key="name", adds_state=True)
 class PutBack(Operation, Returns[Ranked], frozen=True, tag=7):
     name: str
     first: First
@@ -97,6 +97,7 @@ class Count(Query, Returns[Counted], frozen=True, tag=11):
     """The members of all sets in a partition, for `call_all`."""
 
 
+@declare(adds_state=False)
 class Expire(Internal, frozen=True, tag=12):
     """Remove overdue members. Until then they are hidden, but count in ranks and sizes."""
 

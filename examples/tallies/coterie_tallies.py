@@ -21,6 +21,7 @@ from coterie.protocols.plugin import (
     Replicated,
     Result,
 )
+from coterie.protocols.traits import declare
 
 NAMES_MAX = 100_000
 """Counters kept in one partition."""
@@ -30,6 +31,7 @@ TOTAL_MAX = (1 << 63) - 1
 CHUNK = 1_000
 
 
+@declare(adds_state=True)
 class Count(Operation, frozen=True, tag=0):
     """Add to the counter `name`."""
 

@@ -12,12 +12,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...protocols.hooks import PluginHooks, hook
-from ...protocols.limits.memory import refusal_for
+from ...protocols.limits.memory import advice_for, refusal_for
 from ...protocols.plugin import CONTROL, Failure, MemoryShortage, Plugin, Request
 from ...protocols.replica.replica import Replica
-from ...protocols.traits import ADDS_STATE, may_add_state
-
-UNDECLARED = "if {} frees state, its plugin must declare adds_state=False for it"
+from ...protocols.traits import may_add_state
 
 
 def memory_failures(
@@ -35,8 +33,7 @@ def memory_failures(
         if not adds_state(own, operation):
             continue
         if shortage.is_exhausted or not is_small_user(own, operation):
-            advice = "" if kind in ADDS_STATE else UNDECLARED.format(kind.__name__)
-            failures[position] = refusal_for(shortage, request.group, advice)
+            failures[position] = refusal_for(shortage, request.group, advice_for(kind))
     return failures
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from ..errors import NOT_REMEMBERED, OVERLOADED, Code
 from ..plugin import CONTROL, FOREVER, Failure, GroupId, MemoryShortage, Message, NodeId, Port
+from ..traits import ADDS_STATE
 from .catalog import ALLOWANCE_BYTES, MEMORY
 from .space import REPORT_S, Shortages
 
@@ -98,6 +99,13 @@ class MemoryShortages:
 def _shortage(node: NodeId, use: MemoryUse, has_lasted: bool) -> MemoryShortage:
     allowance = min(use.reserve // SMALL_USERS, ALLOWANCE_BYTES)
     return MemoryShortage(node, use.is_exhausted, has_lasted, allowance)
+
+
+def advice_for(kind: type) -> str:
+    """The further step if a plugin has not said whether this message adds state."""
+    if kind in ADDS_STATE:
+        return ""
+    return f"if {kind.__name__} frees state, its plugin must declare adds_state=False for it"
 
 
 def refusal_for(shortage: MemoryShortage, group: GroupId, advice: str = "") -> Failure:

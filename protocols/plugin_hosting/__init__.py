@@ -10,12 +10,14 @@ In a replica, behind `replica/hosting.py`:
 - `plugin_data.py`: keeps the journal on disk. `outline.py` has what the disk lacks of it, and
   `read_back.py` builds it again.
 - `instance.py`: runs the plugin's code on that data. `checksums.py` records what it computes.
+- `state_size.py`: estimates the memory of an instance.
 - `saving.py` makes a journal's base from an instance, and `replay.py` an instance from a journal.
 - `sections.py`: a plugin's parts of a replica's snapshot.
 
 In a node, behind `node_plugins.py`, which reaches Raft only through `raft/hosting_port.py`:
 
 - `guard.py`: runs the plugin's event methods. `plugin_time.py` serves its deadlines.
+- `memory_rule.py`: what the plugin may add during a shortage. `undos.py` exempts its undos.
 - `running_code.py`: names the plugin in whose code a node is stuck.
 - `declared.py`: guards the functions that its messages declare.
 - `code_in_force.py`: which node may serve while the nodes have different code.

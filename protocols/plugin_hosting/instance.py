@@ -24,6 +24,8 @@ from .checksums import History
 from .faults import SNAPSHOT, HistoryChanged
 from .journal import Apply, BaseInfo, Compare, Convert, EndEntry, EndSession, Input, Undo
 from .round_trip import RoundTrip
+from .state_size import StateSize
+from .undos import ExpectedUndos
 
 RELEASE_STEP = 1_000
 """A plugin releases a session's items in steps of this size."""
@@ -41,6 +43,7 @@ class Installed:
         self.name = plugin.name
         self.fingerprint: bytes = getattr(plugin, "__fingerprint__", None) or b""
         self.messages = RoundTrip(plugin.name, plugin.messages)
+        self.undos = ExpectedUndos(self.messages)
         self.on_fault: OnFault = lambda *_: None
         self.on_work: Callable[[GroupId], object] = lambda _: None
         """Asks the node for a turn, because the plugin has work in this group."""
@@ -54,6 +57,7 @@ class Instance:
         self.machine: Any = None
         self.version = info.version
         self.history = History(code.fingerprint, info.logged_code)
+        self.state_size = StateSize()
         self.keys = KeyedResults()
         self.keys.shortfall = replica.keyed.shortfall
         self.moment = Moment()
@@ -83,12 +87,15 @@ class Instance:
         self.where = "restore"
         stored = blake2b()
         again = blake2b()
+        size = 0
         for chunk in chunks:
             self.machine.restore(chunk)
             stored.update(chunk)
+            size += len(chunk)
             yield
         self.where = "restored"
         self.machine.restored()
+        self.state_size.on_restored(size, self.size())
         # No later entry may show that edited code has lost a part of the snapshot.
         if self.history.is_edited():
             for chunk in self.chunks():
@@ -104,7 +111,7 @@ class Instance:
         chunks = iter(self.machine.snapshot())
         # A generator reads the state only when it runs, which would be at a later entry.
         early = list(chunks if isgeneratorfunction(self.machine.snapshot) else islice(chunks, 1))
-        return map(_checked_chunk, chain(early, chunks))
+        return self.state_size.measure(map(_checked_chunk, chain(early, chunks)), self.size())
 
     def ask(self, method: str, call: Callable[[], Any]) -> int:
         """An estimate of the machine's, which the node can do without."""
@@ -167,6 +174,8 @@ class Instance:
         operation = messages.decode(one.operation)
         self.where = f"apply of {type(operation).__name__}"
         result: Result = self._counted(self.machine.apply(moment, operation))
+        self.state_size.on_applied(len(one.operation))
+        self._code.undos.on_applied(one.context.client, one.operation, operation, result)
         if key is not None and not isinstance(result, Failure):
             self.keys.table_of(name).add(key, messages.recorded(result), time_us)
         return result

@@ -1,0 +1,187 @@
+"""What a third-party plugin may do while a node is short of memory."""
+
+import msgspec
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.limits.memory import DELAY_S, SMALL_USERS, MemoryUse
+from coterie.protocols.plugin import Failure, Internal, Operation, Replicated, Result, StateMachine
+from coterie.protocols.plugin_hosting.state_size import StateSize
+from coterie.protocols.replica.replica import leader_command
+from coterie.protocols.traits import declare
+
+from support.simulated_fleet import Fleet
+
+ALLOWANCE = 10_000
+RESERVE = SMALL_USERS * ALLOWANCE
+LIMIT = 10 * RESERVE
+SHORT, EXHAUSTED = MemoryUse(LIMIT - 1, LIMIT, RESERVE), MemoryUse(LIMIT + 1, LIMIT, RESERVE)
+LARGE = bytes(2 * ALLOWANCE)
+
+
+class Found(Result, frozen=True, tag=0):
+    value: bytes = b""
+
+
+@declare(adds_state=True)
+class Store(Operation, frozen=True, tag=1):
+    name: str
+    value: bytes
+
+
+@declare(adds_state=False, undo=lambda take, found: Store(take.name, found.value))
+class Take(Operation, frozen=True, tag=2):
+    name: str
+
+
+class Undeclared(Operation, frozen=True, tag=3):
+    name: str
+
+
+class Fill(Internal, frozen=True, tag=4):
+    name: str
+
+
+@declare(adds_state=False)
+class Drop(Internal, frozen=True, tag=5):
+    name: str
+
+
+class Expire(Internal, frozen=True, tag=6):
+    name: str
+
+
+class Rows(StateMachine):
+    def __init__(self):
+        self.rows = {}
+
+    def apply(self, moment, operation):
+        if isinstance(operation, Store | Fill):
+            self.rows[operation.name] = getattr(operation, "value", b"")
+            return Found()
+        return Found(self.rows.pop(operation.name, b""))
+
+    def next_internal(self):
+        return (0, Expire("expires")) if "expires" in self.rows and "due" in self.rows else None
+
+    def snapshot(self):
+        return [msgspec.msgpack.encode(self.rows)]
+
+    def restore(self, chunk):
+        self.rows = msgspec.msgpack.decode(chunk)
+
+    def size(self):
+        return len(self.rows)
+
+
+class Blobs(Replicated):
+    name = "blobs"
+    placement = "partitioned"
+    messages = (Found, Store, Take, Undeclared, Fill, Drop, Expire)
+
+    def machine(self, group):
+        return Rows()
+
+
+class Site(Fleet):
+    def __init__(self):
+        super().__init__(plugins=lambda: [Blobs()])
+        self.client = self.worker()
+        self.client.core.set_codec(self.scenario.codec, ["blobs"])
+
+    def call(self, operation):
+        call = self.client.submit("blobs", operation, None, key="k")
+        self.client.turn()
+        self.until(lambda: call.completed, 5)
+        return call.result
+
+    def is_refused(self, operation):
+        result = self.call(operation)
+        return type(result) is Failure and result.code is Code.FULL
+
+    def measure(self, use):
+        for node in self.nodes.values():
+            node.engine.on_memory_measured(use, node.engine.now)
+        self.wait(DELAY_S + 0.5)
+
+    @property
+    def port(self):
+        return self.leader(1).engine.hosted.guards["blobs"].port
+
+    @property
+    def rows(self):
+        return self.port.machine(1).rows
+
+    def propose(self, message):
+        self.port.propose(1, leader_command("blobs", [message]), None)
+        self.call(Take("wakes the node"))
+
+
+@pytest.fixture
+def site():
+    return Site()
+
+
+def test_a_small_plugin_uses_the_reserve_however_often_it_overwrites(site):
+    for _ in range(30):
+        site.call(Store("a", bytes(ALLOWANCE // 10)))
+    site.measure(SHORT)
+    assert not site.is_refused(Store("b", b"small"))
+    assert site.is_refused(Store("c", LARGE))
+    site.measure(EXHAUSTED)
+    assert site.is_refused(Store("d", b"small"))
+
+
+def test_a_plugin_with_one_large_row_is_small_again_once_that_is_deleted(site):
+    site.call(Store("a", LARGE))
+    site.measure(SHORT)
+    assert site.is_refused(Store("b", b"small"))
+    assert site.call(Take("a")) == Found(LARGE)
+    assert not site.is_refused(Store("b", b"small"))
+
+
+def test_the_refusal_of_an_operation_that_declares_nothing_names_the_step(site):
+    site.measure(EXHAUSTED)
+    assert "must declare adds_state=False" in site.call(Undeclared("a")).text
+    assert "adds_state" not in site.call(Store("a", b"")).text
+
+
+@pytest.mark.parametrize("leader_crashes", [False, True])
+def test_an_undo_gets_through_once(site, leader_crashes):
+    site.call(Store("a", LARGE))
+    site.call(Take("a"))
+    site.measure(EXHAUSTED)
+    if leader_crashes:
+        site.leader(1).crash()
+        site.call(Take("finds the new leader"))
+    assert site.is_refused(Store("another", LARGE))
+    assert not site.is_refused(Store("a", LARGE))
+    assert site.is_refused(Store("a", LARGE))
+
+
+def test_a_plugins_own_commands_may_only_free_state(site):
+    site.call(Store("a", LARGE))
+    site.measure(SHORT)
+    site.propose(Fill("b"))
+    assert list(site.rows) == ["a"]
+    site.propose(Drop("a"))
+    site.propose(Fill("b"))
+    assert list(site.rows) == ["b"]
+
+
+def test_an_expiry_gets_through_without_a_declaration(site):
+    site.call(Store("expires", LARGE))
+    site.measure(EXHAUSTED)
+    site.rows["due"] = b""
+    site.call(Take("wakes the node"))
+    site.until(lambda: "expires" not in site.rows, 1)
+
+
+def test_a_snapshot_corrects_the_estimate():
+    size = StateSize()
+    size.on_applied(1_000_000)
+    assert size.estimate(rows=2) > 1_000_000
+    chunks = size.measure([bytes(100)], rows=2)
+    size.on_applied(1_000)
+    list(chunks)
+    assert 1_100 <= size.estimate(rows=3) < 2_000
