@@ -14,7 +14,7 @@ from ...common.scopes import scoped_digest, user_of
 from ...plugin import Moment
 from ...replica.idempotency import DIGEST_BYTES, KeyedResults
 from ..messages import Put, Row, Stored, StoredRange
-from .records import DEDUP_MAX, STEP, DedupEntry
+from .records import DEDUP_MAX, NO_DEQUE, STEP, DedupEntry
 from .store import Shared
 from .usage import Usage
 
@@ -61,11 +61,13 @@ def _derived_id(digest: bytes, index: int) -> str:
 class DedupWindow:
     """The window length is passed to each call, because the queue can be reconfigured."""
 
+    __slots__ = ("_latest", "_queue", "_shared", "_usage", "bytes", "entries", "timer")
+
     def __init__(self, queue: str, shared: Shared, usage: Usage) -> None:
         self._queue = queue
         self._shared = shared
         self._usage = usage
-        self.entries: deque[DedupEntry] = deque()
+        self.entries: deque[DedupEntry] = NO_DEQUE
         """Replicated state, oldest first. An id that was reused after its window appears twice."""
         self.bytes = 0
         """Its part of `Usage.fixed`."""
@@ -83,6 +85,7 @@ class DedupWindow:
         return with_derived_ids(rows, digest) if _derived_id(digest, last) in self._latest else rows
 
     def add(self, entry: DedupEntry, window_us: int) -> None:
+        self.entries = self.entries or deque()
         self.entries.append(entry)
         self._latest[entry.dedup_id] = entry
         self._count(ENTRY_BYTES + len(entry.dedup_id))
@@ -142,3 +145,5 @@ class DedupWindow:
         if self._latest.get(entry.dedup_id) is entry:
             del self._latest[entry.dedup_id]
         self._count(-ENTRY_BYTES - len(entry.dedup_id))
+        if not self.entries:
+            self.entries, self._latest = NO_DEQUE, {}

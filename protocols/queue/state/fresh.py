@@ -14,13 +14,16 @@ from typing import NamedTuple
 
 from ..messages import Row
 from .files import FileBuilder
-from .records import FIRST_PRIORITY, MESSAGE_BYTES, SEALED_BATCH_BYTES, Batch, rank, size
+from .records import FIRST_PRIORITY, MESSAGE_BYTES, NO_DEQUE, SEALED_BATCH_BYTES, Batch, rank, size
 from .sealed import SealedBatch
 from .usage import Usage
 
 UNLIMITED = 1 << 64
 
 INDEX_ROW_BYTES = 8
+
+LISTED_MAX = 64
+"""A lane keeps this many batches in a list, which is far smaller than a deque."""
 
 TAKEN_BYTES_MAX = 64 * 1024
 """Trim a batch once this much of it is consumed. Otherwise the consumed rows would stay in memory,
@@ -34,8 +37,8 @@ class Lane:
     __slots__ = ("batches", "sealed", "taken", "taken_bytes")
 
     def __init__(self) -> None:
-        self.sealed: deque[SealedBatch] = deque()
-        self.batches: deque[Batch] = deque()
+        self.sealed: deque[SealedBatch] = NO_DEQUE
+        self.batches: list[Batch] | deque[Batch] = []
         self.taken = self.taken_bytes = 0
 
     @property
@@ -55,7 +58,7 @@ class Lane:
         self.taken += len(rows)
         self.taken_bytes += total
         if self.taken == len(batch.rows):
-            self.batches.popleft()
+            del self.batches[0]
             self.taken = self.taken_bytes = 0
         elif self.taken_bytes >= TAKEN_BYTES_MAX:
             self.batches[0] = Batch(batch.first + self.taken, batch.at_us, batch.rows[self.taken :])
@@ -71,7 +74,9 @@ class Lane:
             usage.add_rows(batch.rows, total, -1)
             batches.append(batch)
         sealed = SealedBatch.of(builder.number, block, position, batches)
+        self.sealed = self.sealed or deque()
         self.sealed.append(sealed)
+        self.batches = self.batches or []
         usage.add_sealed(sealed.count, sealed.total)
         usage.add_fixed(sealed.memory)
 
@@ -113,16 +118,20 @@ class Fresh:
 
     def put(self, priority: int, batch: Batch) -> None:
         """Append a batch. Consecutive ids are merged, so equal contents give equal batches."""
-        batches = self._lane(priority).batches
+        lane = self._lane(priority)
+        batches = lane.batches
         self.count += len(batch.rows)
         if batches and (last := batches[-1]).first + len(last.rows) == batch.first:
             batches[-1] = Batch(last.first, last.at_us, last.rows + batch.rows)
         else:
             batches.append(batch)
+            if len(batches) > LISTED_MAX and type(batches) is list:
+                lane.batches = deque(batches)
 
     def put_sealed(self, priority: int, batch: SealedBatch) -> None:
         """Insert a batch from a snapshot, or one that was set aside."""
-        sealed = self._lane(priority).sealed
+        lane = self._lane(priority)
+        sealed = lane.sealed = lane.sealed or deque()
         if sealed and batch.first < sealed[-1].first:
             insort(sealed, batch, key=attrgetter("first"))
         else:

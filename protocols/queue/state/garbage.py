@@ -26,6 +26,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _keys(store.suspects),
         store.groups.free(),
         store.causes.free_live(keep=store.leased),
+        _trim(store),
     )
     store.delays.stop_timer()
     store.ttls.stop_timer()
@@ -40,6 +41,7 @@ def free_dead(store: MessageStore) -> Iterator[None]:
         _records(store.dead, store.usage, are_dead=True),
         _records(store.notes, store.usage),
         store.causes.free_dead(),
+        _trim(store),
     )
     store.clear_dead()
     return _chain(steps)
@@ -58,6 +60,11 @@ def free_all(store: MessageStore) -> Iterator[None]:
 def _chain(steps: tuple[Iterator[None], ...]) -> Iterator[None]:
     for step in steps:
         yield from step
+
+
+def _trim(store: MessageStore) -> Iterator[None]:
+    store.trim()
+    yield from ()
 
 
 def _fresh(fresh: Fresh, usage: Usage) -> Iterator[None]:

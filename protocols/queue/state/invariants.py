@@ -12,7 +12,7 @@ from .notes import NOTE_BIT
 from .queue import Queue
 from .records import SealedRow, size, text_memory
 from .schedule import Schedule
-from .store import MessageStore, Shared, suspect_key
+from .store import UNUSED, MessageStore, Shared, suspect_key
 from .usage import Totals, Usage
 
 
@@ -72,6 +72,12 @@ def check_store(store: MessageStore) -> None:
     assert causes.dead.keys() <= dead.keys()
     assert all(note ^ NOTE_BIT in causes.dead for note in store.notes)
     assert dict(causes.labels) == Counter(cause.label for cause in causes.dead.values())
+
+
+def check_unused() -> None:
+    assert not (UNUSED.records or UNUSED.pairs or UNUSED.schedule.entries or UNUSED.order)
+    assert not (UNUSED.suspects or list(UNUSED.groups) or UNUSED.aside.files)
+    assert not (UNUSED.causes.live or UNUSED.causes.dead)
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:

@@ -136,6 +136,12 @@ class _Run(msgspec.Struct):
 class Queue:
     """Applies the queue's settings to its `MessageStore` and `DedupWindow`."""
 
+    __slots__ = (
+        "_drops_left", "acked", "crowd", "declared", "dedup", "delivered", "dropped", "duplicates",
+        "expired", "finished", "name", "outcomes", "paused", "put_count", "redelivered", "refused",
+        "settings", "sources", "store",
+    )  # fmt: skip
+
     def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
         self.name = name
         self.settings = settings
@@ -544,7 +550,7 @@ class Queue:
 
     def _keep_cause(self, moment: Moment, row: Settlement, worker: str) -> None:
         if row.verb in (NACK, REJECTED) and moment.supports(rules.FAILURE_CAUSES):
-            self.store.causes.set(row.id, Cause.of(row, worker, moment.real_time_us))
+            self.store.own_causes().set(row.id, Cause.of(row, worker, moment.real_time_us))
 
     def _settle(self, moment: Moment, record: Record, row: Settlement) -> None:
         """Apply any verb but ACK and BEGIN to a current lease."""
@@ -627,7 +633,7 @@ class Queue:
         if record is not None and record.due_us == deadline_us <= moment.time_us:
             store.take_leased(record)
             if record.begun and moment.supports(rules.FAILURE_CAUSES):
-                store.causes.set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
+                store.own_causes().set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
             if record.begun:
                 self.outcomes.on_failure(moment, record.id, self.acked)
             why = "its last lease ran out"
@@ -754,6 +760,11 @@ class Queue:
         self.outcomes.dropped.add(moment.real_time_us)
 
     # --- the whole queue --------------------------------------------------------------------------
+
+    def trim(self) -> None:
+        """Free what only a queue in use needs. It must have been idle for `BETWEEN_JOBS_US`."""
+        self.finished.clear()
+        self.store.trim()
 
     def purge(self) -> tuple[int, Iterator[None]]:
         """Drop ready and delayed messages. Return their count and the steps that free them."""

@@ -8,6 +8,8 @@ record is soon packed (`packed/pages.py`).
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from ...plugin import Moment
@@ -56,6 +58,9 @@ SPARED = "its lease expired over the limit"
 """The `reason` of a suspect that is over a lowered `max_deliveries`, until its next lease."""
 
 FIRST_PRIORITY = 127
+
+NO_DEQUE: Any = ()
+"""Stands for an empty deque, which would take 760 bytes, until there is something to append."""
 
 
 class SealedRow(Row, frozen=True):

@@ -373,8 +373,8 @@ def _restore_causes(store: MessageStore, parts: list[CausePart]) -> None:
         if part.id in store.dead:
             dead.append(part)
         else:
-            store.causes.set(part.id, part.cause)
-    store.causes.add_dead([part.id for part in dead], [part.cause for part in dead])
+            store.own_causes().set(part.id, part.cause)
+    store.own_causes().add_dead([part.id for part in dead], [part.cause for part in dead])
 
 
 def _restore_parts(queues: dict[str, Queue], shared: Shared, parts: list[Part]) -> None:
@@ -451,7 +451,7 @@ def _restore_sealed(store: MessageStore, place: int, sealed: list[SealedRecord])
     elif place == DEAD:
         store.put_all_dead(records)
     else:
-        store.notes.extend([record.id for record in records], records)
+        store.put_all_notes(records)
 
 
 def _may_put_all(place: int, records: list[Record]) -> bool:

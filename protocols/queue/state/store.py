@@ -9,6 +9,9 @@ ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in
 `fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead`, `notes` and `causes` are replicated
 state, including their order. Everything else is derived. So is which records are packed: replicas
 may differ in that, and no outcome depends on it.
+
+Most queues never need most containers, which take 8 KiB even when empty. So a store shares the
+`UNUSED` ones until it first adds to one, and again after `trim`. Readers need no test for that.
 """
 
 from __future__ import annotations
@@ -88,19 +91,44 @@ class Shared(Totals):
         return self.bytes + (self.delays.ticks + self.ttl.ticks) * TICK_BYTES
 
 
+class Unused:
+    """The empty containers that stores share. Nothing may be added to them."""
+
+    def __init__(self) -> None:
+        usage = Usage(Totals())
+        self.records = PagedMap(WAITING, usage)
+        self.pairs = SortedPairs("QB")
+        self.schedule = Schedule("", Deadlines())
+        self.order = Order()
+        self.suspects: SortedKeys[int] = SortedKeys()
+        self.groups = Groups(usage)
+        self.aside = Aside()
+        self.causes = Causes(usage)
+
+
+UNUSED = Unused()
+
+
 class MessageStore:
     """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
+
+    __slots__ = (
+        "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_order",
+        "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "groups", "holders",
+        "in_flight", "leased", "name", "notes", "order", "pinned", "pinned_bytes", "ready_times",
+        "retrying", "running", "shared", "streams", "suspects", "suspects_held", "ttls", "usage",
+        "waiting",
+    )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
         self.name = name
         self.shared = shared
         self.usage = Usage(shared)
-        self.causes = Causes(self.usage)
+        self.causes = UNUSED.causes
         self.bytes = 0
         self.leased: dict[int, Record] = {}
-        self.dead = PagedMap(DEAD, self.usage)
-        self.notes = PagedMap(NOTES, self.usage)
-        self.dead_order = SortedPairs("QB")
+        self.dead = self.notes = UNUSED.records
+        self.dead_order = UNUSED.pairs
         """The id of each dead letter. As in `ready_times`, the second number is unused."""
         self.dead_retention_us = 0
         self.dead_timer: tuple[int, int] | None = None
@@ -122,18 +150,16 @@ class MessageStore:
     def clear(self) -> None:
         """Detach the ready and delayed messages."""
         self.fresh = Fresh()
-        self.aside = Aside()
-        self.waiting = PagedMap(WAITING, self.usage)
-        self.ttls = Schedule(self.name, self.shared.ttl)
-        self.ready_times = SortedPairs("QB")
+        self.aside = UNUSED.aside
+        self.waiting = self.delayed = UNUSED.records
+        self.ttls = self.delays = UNUSED.schedule
+        self.ready_times = UNUSED.pairs
         """When each waiting record was put or came due. `order` need not start with the oldest."""
-        self.order = Order()
-        self.suspects: SortedKeys[int] = SortedKeys()
-        self.delayed = PagedMap(DELAYED, self.usage)
-        self.delays = Schedule(self.name, self.shared.delays)
+        self.order = UNUSED.order
+        self.suspects = UNUSED.suspects
         self.retrying = 0
         """Waiting and delayed messages that have been delivered before."""
-        self.groups = Groups(self.usage)
+        self.groups = UNUSED.groups
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
         self.behind_delay = 0
@@ -167,6 +193,61 @@ class MessageStore:
         """All messages."""
         return self.length + len(self.leased) + self.dead.count
 
+    # --- containers -----------------------------------------------------------------------------
+
+    def _build_waiting(self) -> None:
+        self.waiting = PagedMap(WAITING, self.usage)
+        self.ttls = Schedule(self.name, self.shared.ttl)
+        self.ready_times = SortedPairs("QB")
+        self.order = Order()
+        self.suspects = SortedKeys()
+
+    def _build_delayed(self) -> None:
+        self.delayed = PagedMap(DELAYED, self.usage)
+        self.delays = Schedule(self.name, self.shared.delays)
+
+    def _build_dead(self) -> None:
+        self.dead = PagedMap(DEAD, self.usage)
+        self.dead_order = SortedPairs("QB")
+
+    def _own_notes(self) -> PagedMap[Record]:
+        if self.notes is UNUSED.records:
+            self.notes = PagedMap(NOTES, self.usage)
+        return self.notes
+
+    def _own_aside(self) -> Aside:
+        if self.aside is UNUSED.aside:
+            self.aside = Aside()
+        return self.aside
+
+    def own_causes(self) -> Causes:
+        """`causes`, for adding to them."""
+        if self.causes is UNUSED.causes:
+            self.causes = Causes(self.usage)
+        return self.causes
+
+    def trim(self) -> None:
+        """Give up the memory of the containers that are empty."""
+        if not self.waiting.count:
+            self.waiting, self.ready_times = UNUSED.records, UNUSED.pairs
+            self.ttls, self.order, self.suspects = UNUSED.schedule, UNUSED.order, UNUSED.suspects
+        if not self.delayed.count:
+            self.delayed, self.delays = UNUSED.records, UNUSED.schedule
+        if not self.waiting.count and not self.delayed.count:
+            self.groups = UNUSED.groups
+        if not self.dead.count:
+            self.clear_dead()
+        if not self.aside.count:
+            self.aside = UNUSED.aside
+        if not self.causes.live and not self.causes.dead.count:
+            self.causes = UNUSED.causes
+        for table in (
+            self.usage.unsealed, self.fresh.lanes, self.leased, self.holders, self.clients,
+            self.streams, self.running, self.in_flight, self.suspects_held,
+        ):  # fmt: skip
+            if not table:
+                table.clear()  # an emptied dict keeps its table
+
     # --- ready ----------------------------------------------------------------------------------
 
     def put_fresh(self, batch: Batch, total: int) -> None:
@@ -178,7 +259,7 @@ class MessageStore:
     def put_sealed(self, priority: int, batch: SealedBatch, *, aside: bool = False) -> None:
         """Append a batch from a snapshot."""
         if aside:
-            self.aside.add_batch(priority, batch)
+            self._own_aside().add_batch(priority, batch)
         else:
             self.fresh.put_sealed(priority, batch)
         self.bytes += batch.total
@@ -186,6 +267,8 @@ class MessageStore:
         self.usage.add_sealed(batch.count, batch.total)
 
     def put_waiting(self, record: Record) -> None:
+        if self.waiting is UNUSED.records:
+            self._build_waiting()
         self.waiting.add(record.id, record)
         self.ready_times.add(record.due_us or record.at_us)
         self.retrying += record.deliveries > 0
@@ -200,6 +283,8 @@ class MessageStore:
 
     def put_all_waiting(self, records: Sequence[Record], total: int) -> None:
         """As `put_waiting` for sealed records of `total` bytes, without groups or suspects."""
+        if self.waiting is UNUSED.records:
+            self._build_waiting()
         self.waiting.extend([record.id for record in records], records)
         self.ready_times.add_all([(record.due_us or record.at_us, 0) for record in records])
         self.retrying += sum([record.deliveries > 0 for record in records])
@@ -261,13 +346,13 @@ class MessageStore:
     def set_aside(self, record: Record) -> None:
         """Stop offering a ranked record."""
         self._unrank(record)
-        self.aside.add_record(record)
+        self._own_aside().add_record(record)
 
     def set_fresh_aside(self) -> bool:
         """Set the next fresh batch aside if it is unreadable, and return whether it was."""
         taken = self.fresh.take_sealed_if(self.shared.is_unreadable)
         if taken is not None:
-            self.aside.add_batch(*taken)
+            self._own_aside().add_batch(*taken)
         return taken is not None
 
     def bring_back(self, file: int, block: int) -> None:
@@ -281,6 +366,8 @@ class MessageStore:
     # --- delayed --------------------------------------------------------------------------------
 
     def put_delayed(self, record: Record) -> None:
+        if self.delayed is UNUSED.records:
+            self._build_delayed()
         self.delayed.add(record.id, record)
         self.retrying += record.deliveries > 0
         self.bytes += size(record.row)
@@ -291,6 +378,8 @@ class MessageStore:
     def put_all_delayed(self, records: Sequence[Record], total: int) -> None:
         """As `put_delayed` for records of `total` bytes, without groups. Either all of them are
         sealed, or none is."""
+        if self.delayed is UNUSED.records:
+            self._build_delayed()
         self.delayed.extend([record.id for record in records], records)
         self.retrying += sum([record.deliveries > 0 for record in records])
         self.bytes += total
@@ -387,6 +476,8 @@ class MessageStore:
     # --- dead -----------------------------------------------------------------------------------
 
     def put_dead(self, record: Record) -> None:
+        if self.dead is UNUSED.records:
+            self._build_dead()
         self.dead.add(record.id, record)
         self.dead_order.add(record.id)
         self.causes.mark_dead(record.id)
@@ -395,6 +486,8 @@ class MessageStore:
 
     def put_all_dead(self, records: Sequence[Record]) -> None:
         """As `put_dead` for sealed records that have no cause yet."""
+        if self.dead is UNUSED.records:
+            self._build_dead()
         self.dead.extend([record.id for record in records], records)
         self.dead_order.add_all([(record.id, 0) for record in records])
         self.usage.add_fixed(sum([text_memory(record.reason) for record in records]))
@@ -411,7 +504,10 @@ class MessageStore:
         return record
 
     def put_note(self, note: Record) -> None:
-        self.notes.add(note.id, note)
+        self._own_notes().add(note.id, note)
+
+    def put_all_notes(self, notes: Sequence[Record]) -> None:
+        self._own_notes().extend([note.id for note in notes], notes)
 
     def note_of(self, record: Record) -> Record | None:
         return self.notes.get(record.id | NOTE_BIT)
@@ -428,9 +524,8 @@ class MessageStore:
 
     def clear_dead(self) -> None:
         """Detach the dead letters."""
-        self.dead = PagedMap(DEAD, self.usage)
-        self.notes = PagedMap(NOTES, self.usage)
-        self.dead_order = SortedPairs("QB")
+        self.dead = self.notes = UNUSED.records
+        self.dead_order = UNUSED.pairs
         self._reset_dead_timer()
 
     def set_dead_retention(self, retention_us: int) -> None:
@@ -485,9 +580,7 @@ class MessageStore:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
         for container in (self.waiting, self.delayed, self.dead, self.notes, self.causes.dead):
             container.pack(sealed)
-        for table in (self.usage.unsealed, self.leased, self.running):
-            if not table:
-                table.clear()  # an emptied dict keeps its table
+        self.trim()
 
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
         for container in (self.leased, self.waiting, self.delayed, self.dead, self.notes):
@@ -553,6 +646,8 @@ class MessageStore:
 
     def _join_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
         row = record.row
+        if self.groups is UNUSED.groups:
+            self.groups = Groups(self.usage)
         group = self.groups.join(row.group, record.id)
         self._count_ready(group, row, ready, ready_bytes)
         self._on_group_changed(group, row)

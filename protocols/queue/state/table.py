@@ -491,6 +491,7 @@ class QueueTable(StateMachine):
         for queue in self.queues.values():
             queue.check()
             invariants.check_store(queue.store)
+        invariants.check_unused()
         invariants.check_deadlines(self.queues.values(), self.shared, self.has_garbage)
         if not self._garbage:
             invariants.check_usage(self.queues.values(), self.shared)

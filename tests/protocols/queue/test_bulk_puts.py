@@ -60,6 +60,6 @@ def test_delayed_rows_are_stored_together(monkeypatch):
     partition = Partition()
     partition.declare()
     store = partition.queue().store
-    monkeypatch.setattr(store, "put_delayed", None)
+    monkeypatch.setattr(type(store), "put_delayed", None)
     partition.apply(Put("q", (Row(b"x", SECOND),) * 100))
     assert store.delayed.count == 100
