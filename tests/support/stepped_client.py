@@ -18,7 +18,8 @@ class SteppedClient:
         self.name = name
         self.crashed = False
         self.clock = Clock(source)
-        self.core = Core(endpoints, self.scenario.codec, source, plugins=["lock"], name=name)
+        plugins = ["lock", "coordination"]
+        self.core = Core(endpoints, self.scenario.codec, source, plugins=plugins, name=name)
         self._wake_s = float("inf")
 
     def now(self) -> float:
