@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
 from ...plugin import GroupId
@@ -17,10 +17,14 @@ IDLE_ROWS_MAX = 100_000
 TRIM_BATCH = 256
 """Up to this many surplus rows of a cacher wait, so that their invalidations share frames."""
 
+SHORT_CAPACITY = 16
+"""On a node that is short of memory, a cacher that gets a line shrinks towards this many."""
+
 
 class DirectoryLimits:
-    def __init__(self, homes: Mapping[GroupId, Home]) -> None:
+    def __init__(self, homes: Mapping[GroupId, Home], is_short: Callable[[], bool]) -> None:
         self._homes = homes
+        self._is_short = is_short
         self._grown: dict[str, int] = {}
         """The capacity of each cacher that was granted a line since the last `enforce`."""
         self._sweep_at = 0.0
@@ -46,7 +50,10 @@ class DirectoryLimits:
             for group, home in self._homes.items()
             if (holder := home.directory.holders.get(cacher)) and home.grants_leases()
         }
-        surplus = sum([len(holder.free) for holder in holders.values()]) - ROWS_PER_LINE * capacity
+        rows = sum([len(holder.free) for holder in holders.values()])
+        if self._is_short():
+            capacity = min(capacity, max(SHORT_CAPACITY, (rows - 2 * TRIM_BATCH) // ROWS_PER_LINE))
+        surplus = rows - ROWS_PER_LINE * capacity
         if surplus <= min(capacity, TRIM_BATCH):
             return False
         oldest = heapq.merge(*[_by_age(group, holder) for group, holder in holders.items()])

@@ -10,7 +10,7 @@ from coterie.protocols.mesi.home import limits
 from coterie.protocols.mesi.home.directory import SWEEP
 from coterie.protocols.mesi.home.home import SWEEP_S
 from coterie.protocols.mesi.messages import LINEARIZABLE, Clear, LineRequests, NodeRequest, Set
-from coterie.protocols.plugin import Cancel, Request
+from coterie.protocols.plugin import Cancel, MemoryShortage, Request
 
 from support.cycles import no_cycles
 from support.settings_cluster import GROUPS, SettingsCluster
@@ -41,6 +41,16 @@ def test_a_holders_oldest_rows_are_revoked_in_any_partition():
         fetch(cluster, group, 15, capacity=10)
     assert [len(homes[group].directory.holders["a"].free) for group in GROUPS] == [5, 0, 15]
     assert sum(len(message.grants.owed) for message in received) == 25
+
+
+def test_a_node_that_is_short_of_memory_takes_rows_back_as_it_grants_others():
+    cluster, homes = led_by_one_node()
+    cluster.plugins["n2"].on_message = lambda *_: None
+    fetch(cluster, 1, 600, capacity=1_000)
+    cluster.plugins["n1"].port.memory_shortage = lambda _: MemoryShortage("n1", False, True, 0)
+    fetch(cluster, 2, 10, capacity=1_000)
+    rows = [len(homes[group].directory.holders["a"].free) for group in (1, 2)]
+    assert rows == [600 - 2 * limits.TRIM_BATCH, 10]
 
 
 def test_a_requests_fan_out_is_the_holders_of_what_it_writes():
