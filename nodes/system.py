@@ -22,18 +22,50 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _LIBC = ctypes.CDLL(None)
 _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
 _M_MMAP_THRESHOLD, _M_ARENA_MAX = -3, -8
+_STATM_RESIDENT, _STATM_DATA = 1, 5
 
 monotonic_s = partial(time.clock_gettime, _CLOCK)
 """Seconds, monotonic; on Linux time spent suspended counts too."""
 
 
+class _HeapInfo(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in (
+            "arena", "ordblks", "smblks", "hblks", "hblkhd", "usmblks", "fsmblks", "uordblks",
+            "fordblks", "keepcost",
+        )
+    )  # fmt: skip
+
+
 def resident_bytes() -> int:
     """Current resident memory from /proc, or else the peak from getrusage."""
+    return _statm_bytes(_STATM_RESIDENT)
+
+
+def mapped_bytes() -> int:
+    """The data and stacks that are mapped, resident or not. Without /proc, as `resident_bytes`."""
+    return _statm_bytes(_STATM_DATA)
+
+
+def _statm_bytes(column: int) -> int:
     try:
-        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
+        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[column])
         return pages * resource.getpagesize()
     except (OSError, ValueError):
         return peak_resident_bytes()
+
+
+def heap_bytes() -> tuple[int, int]:
+    """The bytes that `malloc` has handed out, and those that it keeps free. Both are 0 without
+    glibc 2.33."""
+    if not hasattr(_LIBC, "mallinfo2"):
+        return 0, 0
+    _LIBC.mallinfo2.restype = _HeapInfo
+    info = _LIBC.mallinfo2()
+    return info.uordblks + info.hblkhd, info.fordblks
 
 
 def use_one_heap() -> None:

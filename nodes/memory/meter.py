@@ -1,0 +1,87 @@
+"""Measures the memory that this process has in use.
+
+The resident size alone would not do. It stays high after a deletion, so a node that was full once
+would refuse new state for ever. Tracing each allocation would halve the node's speed. So the meter
+asks the two allocators how much of their memory is taken:
+
+- glibc's `malloc` says so exactly.
+- Python keeps its small objects in arenas, and only counts them. It maps a new arena when the
+  others are full, so the largest size of the arenas gives the mean size of an object.
+
+Both answers take longer as the heap grows. Between them, the meter follows the resident size.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ..system import heap_bytes, mapped_bytes, monotonic_s, resident_bytes
+
+SAMPLE_S = 0.2
+CPU_SHARE = 0.005
+"""Samples are at least `SAMPLE_S` apart, and take at most this much of the time."""
+
+STACKS_BYTES = 16 << 20
+"""Threads and libraries map memory too. Only more growth than this shows that arenas were full."""
+
+
+class Sample(NamedTuple):
+    """`heap` is what `malloc` has handed out, and `arenas` what is mapped apart from its heap."""
+
+    resident: int
+    heap: int
+    arenas: int
+    objects: int
+
+
+def take_sample() -> Sample:
+    taken, free = heap_bytes()
+    return Sample(resident_bytes(), taken, mapped_bytes() - taken - free, sys.getallocatedblocks())
+
+
+class Meter:
+    """Create it before the node loads its data."""
+
+    def __init__(
+        self,
+        sample: Callable[[], Sample] = take_sample,
+        resident: Callable[[], int] = resident_bytes,
+        clock: Callable[[], float] = monotonic_s,
+    ) -> None:
+        self._sample = sample
+        self._resident = resident
+        self._clock = clock
+        self._first = self._fullest = sample()
+        self._sample_at = 0.0
+        self._counted = self._uncounted = self._least_resident = 0
+
+    def uncounted(self, counted: int, resident_max: int) -> int:
+        """The bytes in use apart from the `counted` ones, which the caller follows by itself.
+
+        Values of another size may be unable to reuse freed memory. So that memory counts as in
+        use once more than `resident_max` bytes are resident.
+        """
+        if (began := self._clock()) >= self._sample_at:
+            sample = self._sample()
+            self._sample_at = began + max(SAMPLE_S, (self._clock() - began) / CPU_SHARE)
+            self._counted = counted
+            self._uncounted = self._in_use(sample) - counted
+            self._least_resident = sample.resident
+        resident = self._resident()
+        if resident > resident_max:
+            return resident - counted
+        self._least_resident = min(self._least_resident, resident)
+        counted_growth = max(0, counted - self._counted)
+        return self._uncounted + max(0, resident - self._least_resident - counted_growth)
+
+    def _in_use(self, now: Sample) -> int:
+        first = self._first
+        if now.objects >= self._fullest.objects or now.arenas > self._fullest.arenas + STACKS_BYTES:
+            self._fullest = now
+        fullest = self._fullest
+        part = (now.objects - first.objects) / max(1, fullest.objects - first.objects)
+        objects_bytes = int(max(0.0, part) * (fullest.arenas - first.arenas))
+        objects_bytes = min(objects_bytes, now.arenas - first.arenas)
+        return min(now.resident, first.resident + now.heap - first.heap + objects_bytes)
