@@ -32,6 +32,7 @@ PATHS = {
     "snapshot_interrupted": "a transfer broke after its receiver had freed the old state",
     "state_reloaded": "a replica that had freed its state loaded it from its own disk again",
     "move_waited_for_room": "a partition waited, because its new node had no room",
+    "memory_refusal": "a call failed, because a replica was short of memory",
     "request_reserved": "a client reserved a node's memory for a request",
     "reservation_waited": "a client waited for a node's memory",
     "rollback": "a node was found to have restarted from an older disk",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
+from .....protocols.limits.memory import MemoryUse
 from .....protocols.placement.messages import Capacity
 from .....protocols.placement.plugin import PlacementPlugin
 from .....protocols.raft.plugin import Raft
@@ -14,16 +15,39 @@ PAUSE_MAX_S, SQUEEZE_MAX_S, FULL_MAX_S, AWAY_MAX_S = 3.0, 10.0, 0.5, 3.0
 
 INTERRUPTIONS_MAX = 3
 
+SHORTAGE_MAX_S = 3.0
+LIMIT_BYTES, RESERVES_BYTES = 1 << 20, (1 << 10, 1 << 18)
+"""With the smaller reserve, hardly any queue or cache counts as small."""
+
 
 class MemoryFaults:
     def __init__(self, faults: Faults, reached: set[str]) -> None:
         self._faults, self._reached = faults, reached
         self._random = faults.scenario.stream("memory faults")
+        self._shortages = faults.scenario.stream("memory shortages")
         self._interruptions = 0
 
     def start(self) -> None:
         self._later_step()
         self._faults.cluster.after_turn = self._observe
+        self._later_shortage()
+
+    def _later_shortage(self) -> None:
+        scheduler = self._faults.scheduler
+        asleep_s = max(0.0, scheduler.awake_s - scheduler.now)
+        self._faults.later(asleep_s + self._shortages.random() * 2 * PAUSE_MAX_S, self._run_short)
+
+    def _run_short(self) -> None:
+        """A node measures so much memory that it has reached its reserve, or used it up."""
+        faults, source = self._faults, self._shortages
+        node = source.choice(list(faults.cluster.nodes.values()))
+        if not faults.scheduler.asleep:
+            used = LIMIT_BYTES + source.choice((-1, 1))
+            faults.count("short_of_memory", node.name)
+            node.measure(MemoryUse(used, LIMIT_BYTES, source.choice(RESERVES_BYTES)))
+            ends_s = faults.scheduler.now + source.random() * SHORTAGE_MAX_S
+            faults.scheduler.at(ends_s, node.measure, MemoryUse())
+        self._later_shortage()
 
     def _later_step(self) -> None:
         scheduler = self._faults.scheduler

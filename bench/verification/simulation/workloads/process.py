@@ -22,6 +22,7 @@ from .....clients.errors import (
     Unsupported,
     result_of,
 )
+from .....protocols.limits.catalog import MEMORY
 from .....protocols.plugin import Message
 from ..checkers.suite import Checkers
 from ..cluster import Cluster
@@ -156,6 +157,8 @@ class Process:
             self.timed_out_s = self.scheduler.now
         elif isinstance(error, Unsupported):
             self.reach("unsupported_request")
+        elif MEMORY.step in str(error):
+            self.reach("memory_refusal")
         if isinstance(error, SettingsDiffer):
             raise Violation(f"{self.name} gets {error!r}")
         self.checkers.strict.on_error(self.name, error)
