@@ -37,6 +37,7 @@ from .connections.loop_socket import (
 from .connections.reconnect import Connector, Listener, out_of_descriptors
 from .connections.route_table import RouteTable
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
+from .limits.allowance import Allowance
 from .limits.connection_limit import ConnectionLimit
 from .limits.message_limit import LimitChecks, MessageLimit
 from .limits.publish_limit import PublishLimit
@@ -87,9 +88,12 @@ class NodeSockets(SocketSet):
         insecure: bool = False,
         keys: KeySource | None = None,
         on_peer_lost: Callable[[str], None] = lambda node: None,
+        unsent: Allowance | None = None,
+        published: Allowance | None = None,
     ) -> None:
         """Bind the three endpoints (`tcp://host:port`, port `*` for any free one). `on_peer_lost`
-        is called when a connection to a peer ends or fails.
+        is called when a connection to a peer ends or fails. `unsent` bounds what waits for clients
+        that do not read, and `published` what waits for such subscribers.
 
         Raises `BindFailed` (`NotLoopback` without `keys` or `insecure`); then nothing is bound.
         """
@@ -103,9 +107,12 @@ class NodeSockets(SocketSet):
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         self._send_limit = SendLimit(
-            self.counters, self._send_direct, lambda route: self._clients.disconnect(route)
+            self.counters,
+            self._send_direct,
+            lambda route: self._clients.disconnect(route),
+            allowance=unsent,
         )
-        self._forwarder = Forwarder(context, self, self.send_client)
+        self._forwarder = Forwarder(context, self, self.send_client, unsent)
         self._on_opened: Callable[[bytes, str], None] = lambda *_: None
         self._on_closed: Callable[[bytes], None] = lambda _: None
         self._peer_thread = int(context.get(zmq.IO_THREADS)) - 1
@@ -151,8 +158,9 @@ class NodeSockets(SocketSet):
             self.counters,
             lambda *client: self._on_opened(*client),
             lambda route: self._on_closed(route),
+            unsent,
         )
-        self._publish_limit = PublishLimit(self, self._publisher)
+        self._publish_limit = PublishLimit(self, self._publisher, published)
         self._limits += (
             MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
             MessageLimit(self, self._peer_router, PEER_FRAME_BYTES),
@@ -360,21 +368,14 @@ class NodeSockets(SocketSet):
             self._clients_traffic.sent(frame)
         return True
 
-    def has_room(self, route: bytes | None = None, size: float = math.inf) -> bool:
+    def can_send(self, route: bytes | None = None, size: float = math.inf) -> bool:
         """Whether a large frame should be sent now, to this client or to any."""
         relayed = self._relayed
         if route is None:
-            return self._send_limit.has_room() and relayed.send_limit.has_room()
+            return self._send_limit.can_send() and relayed.send_limit.can_send()
         if route in relayed.links:
-            return relayed.send_limit.has_room(relayed.links[route], size)
-        return self._send_limit.has_room(route, size)
-
-    def set_memory(self, unsent_bytes: int, published_bytes: int) -> None:
-        """Bound what waits for clients that do not read, and for subscribers that do not."""
-        self._send_limit.total_bytes = unsent_bytes
-        self._relayed.send_limit.total_bytes = unsent_bytes
-        self._forwarder.send_limit.total_bytes = unsent_bytes
-        self._publish_limit.backlog_bytes = published_bytes
+            return relayed.send_limit.can_send(relayed.links[route], size)
+        return self._send_limit.can_send(route, size)
 
     def _send_direct(self, route: bytes, part: bytes) -> bool:
         return self._client_router.send_to(route[self._routing_id], part)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from importlib.metadata import entry_points
 from typing import Any
 
+from ..protocols.allowances import Allowances
 from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
 from ..protocols.plugin_hosting.declared import guard_declarations
@@ -25,10 +26,15 @@ def uses_external_store(configuration: Configuration) -> bool:
     return ("mesi", EXTERNAL) in configuration.plugins
 
 
-def installed(node: NodeConfiguration | None = None, *, external: bool = False) -> list[Plugin]:
+def installed(
+    node: NodeConfiguration | None = None,
+    *,
+    external: bool = False,
+    allowances: Allowances | None = None,
+) -> list[Plugin]:
     """New instances of all plugins except Raft: built-in ones first, then the others by name."""
     if node is None:
-        ours = builtin(external=external)
+        ours = builtin(external=external, allowances=allowances)
     else:
         ours = builtin(
             node.deadlock_detection,
@@ -37,6 +43,7 @@ def installed(node: NodeConfiguration | None = None, *, external: bool = False) 
             cache_lines=node.cache_lines,
             cache_eviction=node.cache_eviction,
             external=external,
+            allowances=allowances,
         )
     theirs: list[Any] = discover(entry_points(group="coterie.protocols"))
     for plugin in theirs:

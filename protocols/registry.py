@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Any, Protocol, TypeAlias
 
+from .allowances import Allowances
 from .coordination.plugin import CoordinationPlugin
 from .lock.plugin import LockPlugin
 from .mesi.cacher.eviction import Eviction
@@ -165,17 +166,18 @@ def builtin(
     cache_lines: int = 100,
     cache_eviction: Eviction = "lru",
     external: bool = False,
+    allowances: Allowances | None = None,
 ) -> list[Plugin]:
     """New instances of the built-in plugins, except Raft, which the engine adds."""
     return [
-        SessionPlugin(),
+        SessionPlugin(allowances),
         LockPlugin(deadlock_detection),
         CoordinationPlugin(),
         PlacementPlugin(),
-        QueuePlugin(queue_memory_bytes),
-        MesiPlugin(cache_lines, external, cache_eviction, cache_memory_bytes),
+        QueuePlugin(queue_memory_bytes, allowances),
+        MesiPlugin(cache_lines, external, cache_eviction, cache_memory_bytes, allowances),
         UsersPlugin(),
-        TopicPlugin(),
+        TopicPlugin(allowances),
     ]
 
 

@@ -5,9 +5,9 @@ what was sent with what the other end has acknowledged. Without that count, a co
 has caught up whenever it is writable, because libzmq queues only what the kernel does not take.
 
 One message for each of hundreds of clients can exceed a small node's memory, so their total has a
-bound too. Senders that can wait ask `has_room` first:
+bound too. Senders that can wait ask `can_send` first:
 
-| Of `total_bytes` is in use | What happens |
+| Of the allowance is in use | What happens |
 |---|---|
 | half | Connections with a backlog wait |
 | three quarters | All wait, and the connections that make no progress are closed |
@@ -27,6 +27,7 @@ from dataclasses import dataclass
 
 from ..timers import monotonic
 from ..zeromq.tcp_info import bytes_acked
+from .allowance import Allowance
 
 SMALL_BYTES = 4 * 1024
 """Messages up to this size are not counted."""
@@ -64,12 +65,14 @@ class SendLimit:
         counters: Counter[str],
         send: Callable[[bytes, bytes], bool],
         disconnect: Callable[[bytes], None] | None = None,
+        *,
+        allowance: Allowance | None = None,
     ) -> None:
         """`send` gives libzmq a message for a route, and returns whether it was taken.
 
         Without `disconnect`, no connection is closed, as for a link that many clients share.
         """
-        self.total_bytes = math.inf
+        self._total_bytes = math.inf
         self._counters, self._send = counters, send
         self._disconnect = disconnect
         self._connections: dict[bytes, _Connection] = {}
@@ -83,6 +86,18 @@ class SendLimit:
         self._modest_bytes = 0
         """The sum of the backlogs up to `MODEST_BYTES`."""
         self._refresh_at = 0.0
+        if allowance is not None:
+            allowance.follow(self._on_limit)
+            allowance.count(self._measure)
+
+    def _on_limit(self, limit: int) -> None:
+        self._total_bytes = limit
+
+    def _measure(self) -> int:
+        """Update all backlogs, and return their sum."""
+        for route in list(self._progress_at):
+            self._has_caught_up(route)
+        return self._unacknowledged_bytes
 
     def on_route(self, route: bytes, descriptor: int) -> None:
         for replaced in (self._routes.get(descriptor, b""), route):
@@ -92,9 +107,9 @@ class SendLimit:
         self._routes[descriptor] = route
         self._connections[route] = _Connection(descriptor)
 
-    def has_room(self, route: bytes | None = None, size: float = math.inf) -> bool:
+    def can_send(self, route: bytes | None = None, size: float = math.inf) -> bool:
         """Whether a large message should be sent now, to this route or to any."""
-        if self._is_below(self.total_bytes / 2) or self._is_exempt(route, size):
+        if self._is_below(self._total_bytes / 2) or self._is_exempt(route, size):
             return True
         if route in self._progress_at:
             return False
@@ -104,7 +119,7 @@ class SendLimit:
         """Return False if the message was dropped."""
         if len(message) <= SMALL_BYTES:
             return self._send(route, message)
-        fits = self._is_below(self.total_bytes) or self._is_exempt(route, len(message))
+        fits = self._is_below(self._total_bytes) or self._is_exempt(route, len(message))
         if not (fits and self._is_within_limit(route)):
             self._counters["send_full"] += 1
             return False
@@ -114,11 +129,11 @@ class SendLimit:
 
     def _is_exempt(self, route: bytes | None, size: float) -> bool:
         backlog = self._connections[route].backlog if route in self._progress_at else 0
-        return backlog + size <= MODEST_BYTES and self._modest_bytes < self.total_bytes / 4
+        return backlog + size <= MODEST_BYTES and self._modest_bytes < self._total_bytes / 4
 
     @property
     def _crowded_bytes(self) -> float:
-        return self.total_bytes * 3 / 4
+        return self._total_bytes * 3 / 4
 
     def _is_below(self, limit_bytes: float) -> bool:
         """Whether all backlogs together are. They are updated only if they seem not to be."""
@@ -127,8 +142,7 @@ class SendLimit:
         return self._unacknowledged_bytes < limit_bytes
 
     def _refresh(self) -> None:
-        for route in list(self._progress_at):
-            self._has_caught_up(route)
+        self._measure()
         now = monotonic()
         self._refresh_at = now + len(self._progress_at) * REFRESH_S_PER_CONNECTION
         if self._disconnect is None or self._unacknowledged_bytes < self._crowded_bytes:
@@ -143,8 +157,8 @@ class SendLimit:
         """Whether a connection's own backlog allows a large message."""
         if route not in self._behind or self._has_caught_up(route):
             return True
-        limit_bytes = min(BACKLOG_BYTES, self.total_bytes)
-        # A connection gets at most as much as is still free, so that it leaves room for others.
+        limit_bytes = min(BACKLOG_BYTES, self._total_bytes)
+        # A connection gets at most as much as is still free, so that it leaves some for others.
         while self._behind.get(route, 0) > max(0, limit_bytes - self._behind_bytes):
             # Others may have read or left since their last message.
             if not self._has_caught_up(next(iter(self._behind))):

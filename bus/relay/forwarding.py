@@ -17,6 +17,7 @@ from ..connections.loop_socket import LoopSocket, SocketSet
 from ..connections.reconnect import Connector
 from ..connections.route_table import RouteTable
 from ..frame import DIRECT_ROUTE, EXPRESS_ROUTE, PEER_FRAME_BYTES
+from ..limits.allowance import Allowance
 from ..limits.send_limit import SMALL_BYTES, SendLimit
 from ..liveness.incoming_peers import route_to
 from ..liveness.peer_link import ACK, PEER_RETRY_MAX_S
@@ -43,13 +44,14 @@ class Forwarder(SocketSet):
         context: RawContext,
         node: SocketSet,
         send_client: Callable[[bytes, bytes], object],
+        unsent: Allowance | None,
     ) -> None:
         super().__init__(context, node.loop, self._pass_responses, node.credentials)
         self.counters = node.counters
         self.links: dict[bytes, Link] = {}
         """By the suffix of the routing ids that name the member, and that with `EXPRESS_ROUTE`."""
         self.send_client = send_client
-        self.send_limit = SendLimit(self.counters, self._send)
+        self.send_limit = SendLimit(self.counters, self._send, allowance=unsent)
 
     def add_member(self, node: str, endpoint: str, routes: RouteTable) -> None:
         for key in _keys_of(node):

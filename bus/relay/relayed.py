@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+from ..limits.allowance import Allowance
 from ..limits.send_limit import SendLimit
 from ..liveness.incoming_peers import IncomingPeers
 from .messages import CLOSED, Envelope, decode, encode
@@ -21,6 +22,7 @@ class RelayedClients:
         counters: Counter[str],
         on_opened: Callable[[bytes, str], None],
         on_closed: Callable[[bytes], None],
+        unsent: Allowance | None,
     ) -> None:
         self.links: dict[bytes, bytes] = {}
         """The route of each client's link."""
@@ -29,7 +31,7 @@ class RelayedClients:
         self._incoming, self._counters = incoming, counters
         self._on_opened, self._on_closed = on_opened, on_closed
         self._known_links: dict[bytes, None] = {}
-        self.send_limit = SendLimit(counters, send)
+        self.send_limit = SendLimit(counters, send, allowance=unsent)
 
     def receive(self, link: bytes, message: bytes) -> None:
         envelope = decode(message)

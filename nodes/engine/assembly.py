@@ -16,13 +16,14 @@ import msgspec
 
 from ...bus.codec import Codec, MessageTypes
 from ...protocols.access import policy_of
+from ...protocols.allowances import Allowances
 from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
 from ...protocols.hooks import MachineHooks, hook
 from ...protocols.limits.memory import ReportMemory
-from ...protocols.placement.messages import Labels, Size
+from ...protocols.placement.messages import Capacity, Labels, Size
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.plugin_hosting.instance import Installed
 from ...protocols.plugin_hosting.journal import JOURNAL_BYTES
@@ -58,7 +59,12 @@ RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""
 
 _BuiltInHook: TypeAlias = Literal[
-    "attach_body_files", "identify", "leadership_handover", "may_promote", "promotes_jointly"
+    "attach_body_files",
+    "can_send",
+    "identify",
+    "leadership_handover",
+    "may_promote",
+    "promotes_jointly",
 ]
 
 LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState, ReportMemory)
@@ -107,12 +113,16 @@ def assemble(
     body_settings: BodySettings | None = None,
     connection_age_s: ConnectionAge = no_connection,
     journal_bytes: int = JOURNAL_BYTES,
+    allowances: Allowances | None = None,
+    capacity: Callable[[int], Capacity] = lambda _: Capacity(),
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
     `restore_snapshot` is required if `recovered` names a snapshot; its errors propagate.
     With `supported`, the node claims these versions in place of its own, to simulate an upgrade.
+    `allowances` are those that `plugins` have got. `capacity` is `MemoryBudget.capacity`.
     """
+    allowances = allowances or Allowances()
     committed = _committed_versions(recovered.get(CONTROL) or GroupState())
     replicas = replicas_of(
         plugins, settings.digest_operations, committed, journal_bytes, has_disk=True
@@ -129,7 +139,8 @@ def assemble(
             replica.configure(state.entries[0].payload)
     supported = supported or versions_of(plugins)
     timeout_s = 2 * settings.election_timeout_max_s
-    store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
+    body_settings = body_settings or BodySettings(repair_timeout_s=timeout_s)
+    store = Bodies(body_settings, body_files, allowances.unwritten_bodies)
     application = dataclasses.replace(
         _application(plugins, store, configured),
         can_serve=lambda group: engine.can_serve() and hosted.can_serve(group),
@@ -145,14 +156,27 @@ def assemble(
         configured,
         supported,
         application,
+        allowances,
         connection_age_s,
     )
     bodies = BodyService(store)
-    hosted: NodePlugins = NodePlugins(RaftPort(raft))
+    hosted: NodePlugins = NodePlugins(RaftPort(raft), allowances.plugin_outlines)
     engine: Engine = Engine(
-        identity, plugins, raft, bodies, hosted, replicas, (Introduce, Introduced), seed
+        identity,
+        plugins,
+        raft,
+        bodies,
+        hosted,
+        replicas,
+        (Introduce, Introduced),
+        seed,
+        allowances.idempotency_records,
     )
     named: dict[str, Any] = {plugin.name: plugin for plugin in plugins}
+    if queue := named.get("queue"):
+        allowances.queues.follow(lambda _: engine.called("queue"))
+    if "mesi" in named:
+        allowances.caches.follow(lambda _: engine.called("mesi"))
     if placement := named.pop("placement", None):
         placement.attach(
             raft.hosted,
@@ -166,6 +190,7 @@ def assemble(
         )
         raft.hosted.avoids_leading = placement.avoids_leading
         hosted.code.gone = placement.gone
+        placement.room.capacity = lambda: capacity(queue.quotas.disk_limit() if queue else 0)
         engine.postponed_moves = placement.room.postponed
         placement.room.size_of = lambda group: _size_of(replicas[group])
     if sessions := named.pop(SESSIONS, None):
@@ -192,6 +217,12 @@ def attach_client_names(
     """Only the server knows a client's name and address."""
     for plugin in _having("identify", plugins):
         plugin.identify = identify
+
+
+def attach_output(plugins: Sequence[Plugin], can_send: Callable[[], bool]) -> None:
+    """`can_send` tells whether the sockets take a large frame. They open after the engine."""
+    for plugin in _having("can_send", plugins):
+        plugin.can_send = can_send
 
 
 def _having(attribute: _BuiltInHook, plugins: Sequence[Plugin]) -> list[Any]:

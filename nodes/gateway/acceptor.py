@@ -11,8 +11,15 @@ import socket
 from collections.abc import Coroutine
 
 from ...bus.zeromq import descriptors
+from ...protocols.allowances import Allowance
 from .certificate import Certificate
-from .connections import CONNECTIONS_MAX, REFUSAL_WAIT_S, Listener
+from .connections import (
+    CONNECTIONS_MAX,
+    REFUSAL_WAIT_S,
+    TLS_CONNECTION_BYTES,
+    TLS_CONNECTIONS_MIN,
+    Listener,
+)
 from .small_reads import SmallReads
 
 HANDSHAKE_S = 3.0
@@ -33,10 +40,14 @@ class Acceptor:
     """Passes the connections of `listening` to `listener`, until `close` closes that socket."""
 
     def __init__(
-        self, listening: socket.socket, listener: Listener, tls: Certificate | None
+        self,
+        listening: socket.socket,
+        listener: Listener,
+        tls: Certificate | None,
+        allowance: Allowance,
     ) -> None:
-        self.tls_max = CONNECTIONS_MAX
-        """The connections with TLS for which the node has memory."""
+        self._allowance = allowance
+        """For the connections with TLS beyond `TLS_CONNECTIONS_MIN`."""
         self._loop = asyncio.get_running_loop()
         self._listening, self._listener, self._tls = listening, listener, tls
         self._starting: set[asyncio.Task[None]] = set()
@@ -74,8 +85,9 @@ class Acceptor:
 
     def _admits(self, descriptor: int) -> bool:
         """Just above the ceiling, a connection may still take the place of an idle one."""
-        is_short_of_memory = self._tls is not None and self.tls_max < CONNECTIONS_MAX
-        if is_short_of_memory and self._listener.count + len(self._starting) >= self.tls_max:
+        tls_max = TLS_CONNECTIONS_MIN + self._allowance.limit // TLS_CONNECTION_BYTES
+        is_short_of_memory = self._tls is not None and tls_max < CONNECTIONS_MAX
+        if is_short_of_memory and self._listener.count + len(self._starting) >= tls_max:
             return self._listener.evict()
         if descriptor < descriptors.ceiling(descriptors.FOR_HTTP):
             return True

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Annotated, Any
 
@@ -12,12 +14,12 @@ from ...clients.cache.cache import AsyncCache
 from ...clients.cache.requests import TTL_MAX_S, request_all, ttl_us
 from ...clients.core.cache.plugin import CacheClientPlugin, node_read
 from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
+from ...protocols.allowances import Allowance
 from ...protocols.errors import Code
 from ...protocols.mesi.messages import Entries, Entry, Set, Written
 from ...protocols.mesi.state.machine import INTEGER_MAX
 from ...protocols.mesi.state.table import memory_needed
 from ...protocols.mesi.validation import VALUE_BYTES_MAX
-from ..memory.shares import MOST
 from .batches import MANY, convert_rows, invalid_field, text_or_binary
 from .cluster import Cluster
 from .dashboard.queries import NAME, Affected, name_in_query
@@ -85,9 +87,26 @@ class BatchWindows:
     """Bounds a node's batches in progress. A small body can ask for much work, which would stall
     the node's loop and the requests for single keys."""
 
-    def __init__(self) -> None:
-        self.reads = BulkWindow(MOST.http_batch_reads)
-        self.writes = BulkWindow(BULK_IN_FLIGHT_BYTES)
+    def __init__(self, reads: Allowance) -> None:
+        self.writes = BulkWindow(Allowance(BULK_IN_FLIGHT_BYTES))
+        self._reads = BulkWindow(reads)
+        self._found: dict[int, dict[str, Entry]] = {}
+        reads.count(lambda: sum(map(_value_bytes, self._found.values())))
+
+    @contextlib.asynccontextmanager
+    async def read(self) -> AsyncIterator[dict[str, Entry]]:
+        """Reserve memory for the largest read, and yield a dictionary for its entries."""
+        async with self._reads.reserve(READ_BYTES_MAX):
+            found: dict[str, Entry] = {}
+            self._found[id(found)] = found
+            try:
+                yield found
+            finally:
+                del self._found[id(found)]
+
+
+def _value_bytes(found: dict[str, Entry]) -> int:
+    return sum([len(entry.value) for entry in found.values()])
 
 
 class CacheBatchRoutes:
@@ -102,14 +121,13 @@ class CacheBatchRoutes:
     async def get(self, request: Request) -> Response:
         """Read many keys, with up to 4 MiB of values."""
         name, keys = name_in_query(request), _keys(request)
-        async with self._windows.reads.room(READ_BYTES_MAX):
-            found = await self._read(name, keys)
+        async with self._windows.read() as found:
+            await self._read(name, keys, found)
         return Response(StoredEntries([_stored(k, found[k]) for k in keys if found[k].version]))
 
-    async def _read(self, name: str, keys: list[str]) -> dict[str, Entry]:
+    async def _read(self, name: str, keys: list[str], found: dict[str, Entry]) -> None:
         """Unlike `get_many`, it keeps the versions, and stops before values fill the memory."""
         driver = self._cluster.driver
-        found: dict[str, Entry] = {}
         while keys:
             calls: list[Any] = driver.plugin(CacheClientPlugin).home_read_many(name, keys, False)
             for call, result in zip(calls, await request_all(driver, calls), strict=True):
@@ -119,9 +137,8 @@ class CacheBatchRoutes:
                 # A single read waits for whatever made a node omit keys, or reports it.
                 key = keys.pop()
                 found[key] = expect(await driver.request(node_read(name, key, False), True), Entry)
-            if sum([len(entry.value) for entry in found.values()]) > READ_BYTES_MAX:
+            if _value_bytes(found) > READ_BYTES_MAX:
                 raise TooLarge(f"the values exceed {READ_BYTES_MAX} bytes; ask for fewer keys")
-        return found
 
     @route("POST /api/cache/set", Affected, NAME, body=SetBody, is_batch=True)
     async def set(self, request: Request) -> Response:
@@ -132,7 +149,7 @@ class CacheBatchRoutes:
         rows = convert_rows("entries[{}]", entries, partial(_set, cache.name))
 
         async def write() -> Response:
-            async with self._windows.writes.room(len(rows) * WRITE_BYTES):
+            async with self._windows.writes.reserve(len(rows) * WRITE_BYTES):
                 return await _write(cache, rows)
 
         return await self._idempotency.once_shielded(request, write)
@@ -143,7 +160,7 @@ class CacheBatchRoutes:
         cache, keys = self._cluster.cache(name_in_query(request), request), _keys(request)
 
         async def delete() -> Response:
-            async with self._windows.writes.room(len(keys) * WRITE_BYTES):
+            async with self._windows.writes.reserve(len(keys) * WRITE_BYTES):
                 return Response(Affected(await cache.delete_many(keys)))
 
         return await self._idempotency.once_shielded(request, delete)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 from aiohttp import web
 
-from ..memory.shares import MOST
+from ...protocols.allowances import Allowance
 from .event_source import EVENT_STREAM, error_event, is_event_source
 
 CONNECTIONS_MAX = 1_024
@@ -54,13 +54,13 @@ class Connection(web.RequestHandler):
     """A connection that reports HTTP parse errors in the gateway's JSON error format."""
 
     __slots__ = (
-        "_failed", "_listener", "_refusal_cause", "_sending_bytes", "_writable", "has_room",
+        "_failed", "_listener", "_refusal_cause", "_sending_bytes", "_writable", "has_memory",
     )  # fmt: skip
 
     def __init__(self, listener: Listener, failed: Failed, **settings: Any) -> None:
         super().__init__(listener, **settings)
-        self.has_room = False
-        """Whether a body is being read for which the node has room."""
+        self.has_memory = False
+        """Whether a body is being read for which the node has reserved memory."""
         self._failed = failed
         self._listener = listener
         self._refusal_cause = ""
@@ -129,19 +129,25 @@ class Listener(web.Server):
     """Accepts connections up to a limit."""
 
     def __init__(
-        self, handler: Handler, failed: Failed, loop: asyncio.AbstractEventLoop, limit: int
+        self,
+        handler: Handler,
+        failed: Failed,
+        loop: asyncio.AbstractEventLoop,
+        limit: int,
+        unsent: Allowance,
     ) -> None:
         super().__init__(self._handle, handler_cancellation=True, loop=loop)
         self._handler = handler
         self._failed = failed
         self._running_loop = loop
         self._limit = limit
-        self.unsent_max = MOST.http_unsent
-        """Beyond this, the connections that have waited longest are reset."""
+        self._allowance = unsent
+        """Beyond its limit, the connections that have waited longest are reset."""
         self._all: set[web.RequestHandler] = set()
         self._idle: OrderedDict[web.RequestHandler, None] = OrderedDict()
         self._unsent: dict[web.RequestHandler, _Paused] = {}
         self.evicted = self.refused = 0
+        unsent.count(self._unsent_bytes)
 
     def __call__(self) -> Connection:
         return Connection(
@@ -205,14 +211,14 @@ class Listener(web.Server):
         if handler.transport is not None:
             self._unsent[handler] = _Paused(handler, handler.transport, self._running_loop.time())
         total = self._unsent_bytes()
-        while total > self.unsent_max and len(self._unsent) > 1:
+        while total > self._allowance.limit and len(self._unsent) > 1:
             total -= self._reset_longest()
 
-    def make_room(self, size: int) -> bool:
+    def admits_response(self, size: int) -> bool:
         """Whether a response of this size could wait for its caller. Stalled callers give way."""
         total = self._unsent_bytes()
         stalled_since = self._running_loop.time() - STALLED_S
-        while self._unsent and total + size > self.unsent_max:
+        while self._unsent and total + size > self._allowance.limit:
             if next(iter(self._unsent.values())).since > stalled_since:
                 return False
             total -= self._reset_longest()

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Hashable
 from itertools import chain, islice, zip_longest
 from time import monotonic
 
+from ...protocols.allowances import Allowance
 from .errors import HttpError
 
 SLICE_S = 0.005
@@ -23,7 +24,7 @@ GATHER_S = 0.002
 """How long a call waits for others, at most."""
 
 BULK_BYTES = 16 << 10
-"""A body up to this size never waits for room."""
+"""A body up to this size never waits for memory."""
 
 BULK_IN_FLIGHT_BYTES = 8 << 20
 """Of large bodies in the gateway's client, where small writes wait behind them."""
@@ -106,32 +107,32 @@ class Gatherer:
 
 
 class BulkWindow:
-    """Admits requests in order, while those admitted have less than `limit_bytes`."""
+    """Admits requests in order, while those admitted have reserved less than the limit."""
 
-    def __init__(self, limit_bytes: int) -> None:
-        self.limit_bytes = limit_bytes
-        self._in_flight_bytes = 0
+    def __init__(self, allowance: Allowance) -> None:
+        self._allowance = allowance
+        self.reserved_bytes = 0
         self._first = asyncio.Lock()
         """Held by the request that is next."""
         self._freed = asyncio.Event()
 
-    def room(self, size: int) -> contextlib.AbstractAsyncContextManager[None]:
-        """Entering raises `HttpError` if there is no room in time."""
-        return self._wait_for_room(size) if size > BULK_BYTES else contextlib.nullcontext()
+    def reserve(self, size: int) -> contextlib.AbstractAsyncContextManager[None]:
+        """Entering raises `HttpError` if the memory is not free in time."""
+        return self._reserve(size) if size > BULK_BYTES else contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
-    async def _wait_for_room(self, size: int) -> AsyncIterator[None]:
+    async def _reserve(self, size: int) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(BULK_WAIT_S), self._first:
-                while self._in_flight_bytes >= self.limit_bytes:
+                while self.reserved_bytes >= self._allowance.limit:
                     self._freed.clear()
                     await self._freed.wait()
         except TimeoutError:
             text = f"the request waited for {BULK_WAIT_S:g} s behind other large ones; retry later"
             raise HttpError(429, "Busy", text) from None
-        self._in_flight_bytes += size
+        self.reserved_bytes += size
         try:
             yield
         finally:
-            self._in_flight_bytes -= size
+            self.reserved_bytes -= size
             self._freed.set()

@@ -15,28 +15,29 @@ from ...clients.core.topics.records import Subscriber
 from ...clients.errors import CoterieError
 from ...clients.runtime.driver import Driver
 from ...clients.topics import AsyncSubscription, TopicMessage
-from ..memory.shares import MOST
+from ...protocols.allowances import Allowance
 
 BUFFER_LENGTH = 1_000
 BUFFER_BYTES = 1 << 20
 """The buffer is in the node's memory."""
 
 
-class Buffers:
+class StreamBuffers:
     """Bounds the memory of the recent messages that all event streams read."""
 
-    def __init__(self) -> None:
-        self.limit_bytes = MOST.http_streams
+    def __init__(self, allowance: Allowance) -> None:
+        self._allowance = allowance
         self._sizes: dict[Recent, int] = {}
         """The bytes that each topic keeps, the one with the oldest last message first."""
         self._total_bytes = 0
+        allowance.count(lambda: self._total_bytes)
 
     def on_added(self, recent: Recent) -> None:
-        """Make room for a topic's new message by emptying the buffers of the quietest topics."""
+        """Empty the buffers of the quietest topics until a topic's new message fits."""
         self.forget(recent)
         first, last = recent.kept.buffer[0], recent.kept.buffer[-1]
         size = last.offset + len(last.body) - first.offset
-        while self._sizes and self._total_bytes + size > self.limit_bytes:
+        while self._sizes and not self._allowance.fits(size):
             quietest = next(iter(self._sizes))
             quietest.kept.buffer.clear()
             self.forget(quietest)
@@ -50,10 +51,10 @@ class Buffers:
 class Recent(Subscriber):
     """Keeps a topic's latest messages. Reading removes none."""
 
-    def __init__(self, driver: Driver, topic: str, buffers: Buffers | None = None) -> None:
+    def __init__(self, driver: Driver, topic: str, buffers: StreamBuffers | None = None) -> None:
         super().__init__(topic, max_length=1, max_bytes=1)
         self.last_number = 0
-        self._buffers = buffers or Buffers()
+        self._buffers = buffers or StreamBuffers(Allowance())
         self.kept = Subscriber(topic, BUFFER_LENGTH, BUFFER_BYTES)
         self.changed = asyncio.Event()
         self.error: CoterieError | None = None
@@ -116,7 +117,7 @@ class Reader:
 class SharedTopics:
     """The topics that one user's streams read."""
 
-    def __init__(self, buffers: Buffers) -> None:
+    def __init__(self, buffers: StreamBuffers) -> None:
         self._buffers = buffers
         self._topics: dict[str, Recent] = {}
 

@@ -27,7 +27,7 @@ class SmallReads(asyncio.BufferedProtocol):
         self.connection = connection
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return _LARGE if self.connection.has_room else _SMALL
+        return _LARGE if self.connection.has_memory else _SMALL
 
     def buffer_updated(self, nbytes: int) -> None:
         self.connection.data_received(_LARGE[:nbytes].tobytes())

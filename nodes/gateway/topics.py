@@ -18,7 +18,7 @@ from .idempotency import IdempotencyCache
 from .openapi import name_parameter
 from .pacing import Pacer
 from .routing import Request, Response, route
-from .shared_topics import Buffers, SharedTopics
+from .shared_topics import SharedTopics, StreamBuffers
 
 HEARTBEAT_S = 15.0
 """An idle stream gets a comment this often, so that proxies keep it open."""
@@ -48,7 +48,7 @@ class TopicRoutes:
         replayed: IdempotencyCache,
         streams: asyncio.Semaphore,
         pacer: Pacer,
-        buffers: Buffers,
+        buffers: StreamBuffers,
     ) -> None:
         self._cluster = cluster
         self._idempotency = replayed

@@ -1,6 +1,6 @@
 """Reads request bodies within a bounded amount of memory.
 
-A large body waits for room once its first 16 KiB have arrived. If the rest does not follow
+A large body waits for memory once its first 16 KiB have arrived. If the rest does not follow
 promptly, it moves to a separate budget, so that slow uploads cannot keep the others waiting.
 """
 
@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
-from ..memory.shares import MOST
+from ...protocols.allowances import Allowance
 from .errors import HttpError
 from .pacing import BULK_BYTES, BulkWindow
 
 BODY_S = 10.0
-"""Timeout for reading a body, besides its wait for room."""
+"""Timeout for reading a body, besides its wait for memory."""
 
 PROMPT_S = 0.25
 """A body that takes longer to read is slow."""
@@ -25,20 +25,22 @@ Read = Callable[[int], Awaitable[bytes]]
 
 
 class Uploads:
-    """The bodies that one gateway holds."""
+    """The bodies that one gateway holds.
 
-    def __init__(self) -> None:
-        self._prompt = BulkWindow(MOST.http_uploads)
+    Slow bodies beyond their allowance are refused, because they would hold memory while they wait.
+    """
+
+    def __init__(self, prompt: Allowance, slow: Allowance) -> None:
+        self._prompt = BulkWindow(prompt)
+        self._slow = slow
         self._slow_bytes = 0
-        self._slow_max = MOST.http_slow_uploads
-
-    def set_memory(self, prompt_bytes: int, slow_bytes: int) -> None:
-        """Further slow bodies are refused, because they would hold memory while they wait."""
-        self._prompt.limit_bytes = prompt_bytes
-        self._slow_max = slow_bytes
+        """What the slow bodies will take when they are complete."""
+        self._slow_bodies: dict[AsyncExitStack, bytes | bytearray] = {}
+        prompt.count(lambda: self._prompt.reserved_bytes)
+        slow.count(lambda: sum(map(len, self._slow_bodies.values())))
 
     async def receive(self, read: Read, size: int, held: AsyncExitStack) -> bytes:
-        """Read a body of at most `size` bytes, which has its room until `held` closes.
+        """Read a body of at most `size` bytes, which keeps its memory until `held` closes.
 
         Raises `HttpError`.
         """
@@ -51,23 +53,26 @@ class Uploads:
             return bytes(body)
         left_s = deadline - loop.time()
         async with AsyncExitStack() as prompt:
-            await prompt.enter_async_context(self._prompt.room(size))
+            await prompt.enter_async_context(self._prompt.reserve(size))
             deadline = loop.time() + left_s
             if await _read_into(body, read, size, loop.time() + PROMPT_S):
                 held.push_async_exit(prompt.pop_all())
                 return bytes(body)
         self._reserve_slow(size, held)
+        self._slow_bodies[held] = body
         if not await _read_into(body, read, size, deadline):
             raise _too_slow()
-        return bytes(body)
+        complete = self._slow_bodies[held] = bytes(body)
+        return complete
 
     def _reserve_slow(self, size: int, held: AsyncExitStack) -> None:
-        if self._slow_bytes and self._slow_bytes + size > self._slow_max:
+        if self._slow_bytes and self._slow_bytes + size > self._slow.limit:
             raise HttpError(429, "Busy", "too many slow uploads are in progress; retry later")
         self._slow_bytes += size
-        held.callback(self._release_slow, size)
+        held.callback(self._release_slow, size, held)
 
-    def _release_slow(self, size: int) -> None:
+    def _release_slow(self, size: int, held: AsyncExitStack) -> None:
+        del self._slow_bodies[held]
         self._slow_bytes -= size
 
 

@@ -1,7 +1,7 @@
 """Divides the memory of the machine between the queues and caches that have no setting.
 
 Both draw on one pool: the limit of each is what the other leaves. Each refuses its large users an
-eighth before its limit, so a runaway writer of one kind leaves room for the other.
+eighth before its limit, so a runaway writer of one kind leaves memory for the other.
 
 The pool counts their own estimates, and not the resident size, which stays high after a deletion.
 It shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
@@ -11,19 +11,15 @@ The buffers' shares (`shares.py`) follow what the pool has free.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from ...protocols.limits.catalog import reserve_of
-from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.placement.messages import Capacity
-from ...protocols.plugin import Plugin
-from ...protocols.queue.plugin import QueuePlugin
-from ...protocols.queue.quotas import DISK, MEMORY
 from ..config.configuration import NodeConfiguration
 from ..system import resident_bytes
+from .buffers import Buffers
 from .machine import available_bytes
-from .shares import MIB, Shares, pool_of, shares_of
+from .shares import MIB, pool_of
 
 RESIDENT_SHARE = 0.9
 """For the pool and all else that has been resident."""
@@ -57,7 +53,7 @@ def least_limit(available: int) -> int:
 
 def _limit(available: int, left: int) -> int:
     """In whole MiB, because each change of a limit costs a turn and a survey."""
-    return max(least_limit(available), left >> 20 << 20)
+    return max(least_limit(available), left // MIB * MIB)
 
 
 def _pool(available: int, uncounted: int) -> int:
@@ -87,39 +83,22 @@ def divide(
 
 
 class MemoryBudget:
-    """`wake` gives the named plugin a turn.
+    """Sets the limits of a node's allowances. Build it first, and give those to their holders."""
 
-    `incoming_bytes` returns what takes from the pool for a while, such as snapshots in transfer.
-    """
-
-    def __init__(
-        self,
-        node: NodeConfiguration,
-        plugins: Sequence[Plugin],
-        wake: Callable[[str], object],
-        incoming_bytes: Callable[[], int] = int,
-    ) -> None:
+    def __init__(self, node: NodeConfiguration) -> None:
         self.available = 0
-        self.on_divided: Callable[[Limits], None] = lambda _: None
-        self._incoming_bytes = incoming_bytes
-        self._followers: list[Callable[[Shares, int], None]] = []
-        self._followed = 0, 0
-        """The available and the free bytes that the followers have their shares of."""
+        self.buffers = Buffers()
+        self.allowances = self.buffers.of_protocols
         self._node = node
-        self._wake = wake
-        self._queues = next((one.quotas for one in plugins if isinstance(one, QueuePlugin)), None)
-        self._caches = next((one.memory for one in plugins if isinstance(one, MesiPlugin)), None)
         self._uncounted = self._peak_resident = self._peak_counted = 0
         self._divide_at = 0.0
         self._written = 0, 0
         self._update_at = 0.0
         self._activity = 0
 
-    def follow(self, follower: Callable[[Shares, int], None]) -> None:
-        """Call `follower` with the shares and the pool's free bytes, now and when they change."""
-        self._followers.append(follower)
-        if self.available:
-            follower(shares_of(*self._followed), self._followed[1])
+    def buffered_bytes(self) -> int:
+        """What all buffers hold now."""
+        return sum([allowance.used() for allowance in self.buffers.allowances])
 
     def take_update(self, now: float, activity: int) -> bool:
         """Whether a periodic `update` is due. `activity` counts the node's requests and writes."""
@@ -143,17 +122,19 @@ class MemoryBudget:
         """The use grows only with the log or with volatile values, so an idle node does nothing."""
         if now < self._divide_at or not self.available:
             return
-        written = log_writes, self._caches.volatile if self._caches else 0
+        written = log_writes, self.allowances.volatile_caches.used()
         if written != self._written:
             self._divide_at, self._written = now + DIVIDE_S, written
             self._divide(*self._uses())
 
-    def capacity(self) -> Capacity:
-        """The bytes at which this node's large queues and caches get `Full`."""
+    def capacity(self, disk: int) -> Capacity:
+        """The bytes at which this node's large queues and caches get `Full`.
+
+        `disk` is the limit of the queues' disk space.
+        """
         node = self._node
         pool = max(least_limit(self.available), _pool(self.available, self._uncounted))
         queues = node.queue_memory_bytes if node.has_queue_memory else 0
-        disk = self._queues.limits()[DISK] if self._queues else 0
         return Capacity(
             pool=pool - reserve_of(pool),
             queues=queues - reserve_of(queues),
@@ -163,16 +144,19 @@ class MemoryBudget:
 
     def _uses(self) -> tuple[int, int]:
         """Of the queues, and of the caches."""
-        queues_use = 0
-        if queues := self._queues:
-            queues_use = queues.used()[MEMORY]
-            queues.forget_usage()
-        caches = self._caches
-        return queues_use, caches.measure_durable() + caches.volatile if caches else 0
+        allowances = self.allowances
+        return (
+            allowances.queues.used(),
+            allowances.caches.used() + allowances.volatile_caches.used(),
+        )
+
+    def _incoming_bytes(self) -> int:
+        """What takes from the pool for a while, such as snapshots in transfer."""
+        return self.allowances.incoming_snapshots.used() + self.buffers.lasting_bytes()
 
     def _divide(self, queues_use: int, caches_use: int) -> Limits:
-        queues, caches, given = self._queues, self._caches, self._node.cache_memory_bytes
-        evictable = caches.volatile if caches and not given else 0
+        allowances, given = self.allowances, self._node.cache_memory_bytes
+        evictable = 0 if given else allowances.volatile_caches.used()
         incoming = self._incoming_bytes()
         limits = divide(
             self.available,
@@ -183,24 +167,15 @@ class MemoryBudget:
             promised=given + reserve_of(given),
             incoming=incoming,
         )
-        if queues and not self._node.has_queue_memory and queues.memory_bytes != limits.queues:
-            queues.set_memory(limits.queues, overdraft_max=least_limit(self.available))
-            self._wake(QueuePlugin.name)
-        if caches and not given and caches.default_limit != limits.caches:
-            caches.default_limit = limits.caches
-            self._wake(MesiPlugin.name)
-        pool = _pool(self.available, self._uncounted)
-        self._share_out(pool - incoming - queues_use - caches_use)
-        self.on_divided(limits)
+        if not self._node.has_queue_memory and allowances.queues.limit != limits.queues:
+            allowances.queue_overdraft.set_limit(least_limit(self.available))
+            allowances.queues.set_limit(limits.queues)
+        if not given and allowances.caches.limit != limits.caches:
+            allowances.caches.set_limit(limits.caches)
+        allowances.spare_replay.set_limit(limits.replay)
+        free = max(0, _pool(self.available, self._uncounted) - incoming - queues_use - caches_use)
+        self.buffers.share_out(self.available, free // FREE_STEP_BYTES * FREE_STEP_BYTES)
         return limits
-
-    def _share_out(self, free: int) -> None:
-        free = max(0, free) // FREE_STEP_BYTES * FREE_STEP_BYTES
-        if (self.available, free) != self._followed:
-            self._followed = self.available, free
-            shares = shares_of(self.available, free)
-            for follower in self._followers:
-                follower(shares, free)
 
     def _measure_uncounted(self, counted: int) -> int:
         """What a deletion has freed is still resident, so the peaks are compared too. But values

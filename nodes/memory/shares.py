@@ -8,7 +8,7 @@ the `BORROWERS`.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 MIB = 1 << 20
 
@@ -23,50 +23,54 @@ CONNECTIONS_BYTES = 32 * MIB
 POOL_SHARE = 0.85
 POOL_DEDUCTION_BYTES = 96 * MIB
 
+T = TypeVar("T")
 
-class Shares(NamedTuple):
-    """The bytes of each buffer. A docstring says what happens when that buffer has no room."""
 
-    requests: int
+class Shares(NamedTuple, Generic[T]):
+    """The bytes of each buffer, or its allowance. A docstring says what happens when it is full."""
+
+    requests: T
     """Requests with a reservation, and their copies on the way to the log. Their senders wait."""
-    unreserved_requests: int
-    """What clients send without a reservation. They reserve room for the rest."""
-    waiting_output: int
+    unreserved_requests: T
+    """What clients send without a reservation. They ask for credit for the rest.
+    Such requests count in `requests` while they wait in the node."""
+    waiting_output: T
     """Large responses and notifications that are not encoded yet. Reads get `Busy`."""
-    unsent_output: int
+    unsent_output: T
     """What clients have yet to acknowledge. Output waits, and stalled connections are closed."""
-    publications: int
+    publications: T
     """Invalidations for subscribers that do not read. Their connections are closed."""
-    topic_relay: int
+    topic_relay: T
     """Publishes that wait for their subscribers' turn. Further ones get `Busy`."""
-    log_tail: int
+    log_tail: T
     """Applied entries. Followers get the older ones from disk."""
-    replication: int
+    replication: T
     """Entries on their way to followers. The leader waits for acknowledgements."""
-    unwritten_bodies: int
+    unwritten_bodies: T
     """Body files on their way to disk. A follower takes no entries."""
-    body_cache: int
+    body_cache: T
     """Blocks of body files. The least recently used are evicted."""
-    cached_lines: int
+    cached_lines: T
     """The values that the node caches for HTTP readers. They are evicted."""
-    idempotency_records: int
+    idempotency_records: T
     """The results that partitions keep for Idempotency-Keys. Requests with new keys get `Busy`."""
-    superseded_state: int
-    """An allowance for snapshots and backups in progress: their buffers, and the replaced values
-    that they still need. Large requests wait while snapshots are behind."""
-    plugin_outlines: int
+    superseded_state: T
+    """Snapshots and backups in progress: their buffers, and the replaced values that they still
+    need. This share is only set aside, and has no holder. Large requests wait while snapshots are
+    behind."""
+    plugin_outlines: T
     """What third-party plugins keep of their operations. Their groups take snapshots."""
-    http_uploads: int
+    http_uploads: T
     """Request bodies. Further ones stay in their sockets."""
-    http_slow_uploads: int
+    http_slow_uploads: T
     """Request bodies that arrive slowly. Further ones get 429."""
-    http_batch_reads: int
+    http_batch_reads: T
     """Batches of keys that are being read. Further ones wait."""
-    http_unsent: int
+    http_unsent: T
     """Responses that callers have yet to read. Large reads get 429."""
-    http_stored_responses: int
+    http_stored_responses: T
     """Responses for Idempotency-Keys. The cluster's records answer the repeats of others."""
-    http_streams: int
+    http_streams: T
     """The messages of topics with event streams. The oldest are evicted."""
 
 
@@ -99,7 +103,7 @@ MOST = Shares(**{name: most * MIB for name, (_, most) in _LEAST_AND_MOST_MIB.ite
 BORROWERS = (
     "unsent_output", "idempotency_records", "http_slow_uploads", "http_unsent", "http_streams",
 )  # fmt: skip
-"""These refuse or drop when they have no room, where the others mostly wait."""
+"""These refuse or drop when they are full, where the others mostly wait."""
 
 
 def pool_of(available: int) -> int:
@@ -108,7 +112,7 @@ def pool_of(available: int) -> int:
     return min(int(available * POOL_SHARE) - POOL_DEDUCTION_BYTES, leaves_least_shares)
 
 
-def shares_of(available: int, free: int = 0) -> Shares:
+def shares_of(available: int, free: int = 0) -> Shares[int]:
     """The buffers of a node with `available` bytes, whose pool has `free` bytes left."""
     left = available - pool_of(available) - IDLE_BYTES - CONNECTIONS_BYTES + free // 2
     full_growth = sum(MOST) - sum(LEAST)

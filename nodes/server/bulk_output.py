@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Callable, Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
+from ...protocols.allowances import Allowance
 from ...protocols.common.load import value_bytes
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.plugin import Failure, Query, Request
 from ..engine.engine import Effects
-from ..memory.shares import MOST
 
 REFUSED = Failure(
     Code.BUSY, "too many large values wait to be sent; read less at once, or retry", (OVERLOADED,)
@@ -23,15 +23,10 @@ REFUSED = Failure(
 
 
 class OutputLimits(NamedTuple):
-    """A turn sends `turn_bytes` of the messages whose values exceed `small_bytes`.
-
-    At most `waiting_bytes` wait, and the second half is only for receivers that do not wait yet.
-    Beyond that, reads are refused. Other messages are dropped, and their receivers ask again.
-    """
+    """A turn sends `turn_bytes` of the messages whose values exceed `small_bytes`."""
 
     small_bytes: int = 16 << 10
     turn_bytes: int = 4 << 20
-    waiting_bytes: int = MOST.waiting_output
 
 
 class _Waiting(NamedTuple):
@@ -46,15 +41,24 @@ class _Waiting(NamedTuple):
 class BulkOutput:
     """`pace` must see the effects of every turn. It looks only at the output of `plugins`.
 
-    `has_room` tells whether the sockets take a frame of a size for a client's route.
+    `can_send` tells whether the sockets take a frame of a size for a client's route. `unsent` is
+    their allowance.
+
+    The second half of `waiting` is only for receivers that do not wait yet. Beyond its limit, reads
+    are refused. Other messages are dropped, and their receivers ask again.
     """
 
     def __init__(
-        self, limits: OutputLimits, plugins: Container[str], has_room: Callable[[Any, int], bool]
+        self,
+        limits: OutputLimits,
+        plugins: Container[str],
+        can_send: Callable[[Any, int], bool],
+        waiting: Allowance,
+        unsent: Allowance,
     ) -> None:
         self._plugins = plugins
-        self.limits = limits
-        self._has_room = has_room
+        self._limits = limits
+        self._can_send = can_send
         self.waiting_bytes = 0
         self.is_blocked = False
         """Whether all that waits is waiting for the sockets, and not for the next turn."""
@@ -63,10 +67,18 @@ class BulkOutput:
         self._bytes_left = 0
         self._dropped = 0
         self._refused: list[Request] = []
+        self._allowance = waiting
+        self._turn_bytes = limits.turn_bytes
+        waiting.count(lambda: self.waiting_bytes)
+        unsent.follow(self._on_unsent_limit)
+
+    def _on_unsent_limit(self, limit: int) -> None:
+        """A turn's output must fit into the quarter of the sockets' limit that waiting leaves."""
+        self._turn_bytes = min(self._limits.turn_bytes, limit // 4)
 
     def pace(self, effects: Effects) -> int:
         """Take the excess out of `effects`, and add what is due. Return the number dropped."""
-        self._bytes_left = self.limits.turn_bytes
+        self._bytes_left = self._turn_bytes
         self._dropped = 0
         if effects.responses:
             effects.responses = [
@@ -101,14 +113,14 @@ class BulkOutput:
         self, receiver: Hashable, field: str, key: Any, item: Any, messages: Sequence[Any]
     ) -> bool:
         size = value_bytes(messages)
-        if size <= self.limits.small_bytes:
+        if size <= self._limits.small_bytes:
             return True
         waiting = _Waiting(field, key, item, size)
         is_next = not self._waiting or (self.is_blocked and receiver not in self._waiting)
         if is_next and self._bytes_left > 0 and self._may_send(receiver, waiting):
             self._bytes_left -= size
             return True
-        limit_bytes = self.limits.waiting_bytes // (2 if receiver in self._waiting else 1)
+        limit_bytes = self._allowance.limit // (2 if receiver in self._waiting else 1)
         if self.waiting_bytes < limit_bytes:
             self._waiting.setdefault(receiver, deque()).append(waiting)
             self.waiting_bytes += size
@@ -120,7 +132,7 @@ class BulkOutput:
 
     def _may_send(self, receiver: Hashable, waiting: _Waiting) -> bool:
         """Windows bound what goes to peers."""
-        return waiting.field == "messages" or self._has_room(receiver, waiting.size)
+        return waiting.field == "messages" or self._can_send(receiver, waiting.size)
 
     def _release(self, effects: Effects) -> None:
         blocked = {}

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...protocols.allowances import Allowance
 from ...protocols.checking import select
 from ...protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is_urgent
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
-from ..memory.shares import MOST
 from ..monitoring.overload import OverloadMeter
 
 SERVING_S = 0.010
@@ -38,7 +38,7 @@ REFUSED = Failure(
 
 
 class Limits(NamedTuple):
-    """`turn_cost` is what one turn takes. `wait_s` and `waiting_bytes` bound the queue.
+    """`turn_cost` is what one turn takes. A request waits for at most `wait_s`.
 
     A request above `bulk_bytes` also waits while the node has `uncommitted_bytes` of entries, and
     such a put while it has `unwritten_bytes` of body files. Both count all groups that it leads,
@@ -50,7 +50,6 @@ class Limits(NamedTuple):
     uncommitted_bytes: int = 2 << 20
     unwritten_bytes: int = 8 << 20
     wait_s: float = 2.0
-    waiting_bytes: int = MOST.requests
 
 
 class _Waiting(NamedTuple):
@@ -79,7 +78,7 @@ def _cost(engine: Engine, request: Request, size: int) -> int:
 class FairQueue:
     """Each turn calls `begin_turn`, `add` for each new request, and then `serve`."""
 
-    def __init__(self, limits: Limits, clock: Callable[[], float]) -> None:
+    def __init__(self, limits: Limits, clock: Callable[[], float], allowance: Allowance) -> None:
         self.meter = OverloadMeter()
         self._limits = limits
         self._clock = clock
@@ -94,9 +93,8 @@ class FairQueue:
         self._bulk_bytes = 0
         """What this turn has taken. Raft counts it only when the turn ends."""
         self._expire_at = 0.0
-
-    def set_memory(self, waiting_bytes: int) -> None:
-        self._limits = self._limits._replace(waiting_bytes=waiting_bytes)
+        self._allowance = allowance
+        allowance.count(lambda: self.memory_bytes)
 
     def begin_turn(self) -> None:
         self._cost_left = self._limits.turn_cost
@@ -202,7 +200,7 @@ class FairQueue:
             flow.waiting.append(waiting)
         flow.memory_bytes += waiting.memory_bytes
         self.memory_bytes += waiting.memory_bytes
-        while self.memory_bytes > self._limits.waiting_bytes:
+        while self.memory_bytes > self._allowance.limit:
             largest = max(self._flows.values(), key=lambda one: one.memory_bytes)
             self._refuse(engine, largest, largest.waiting.pop())
             self._unschedule_empty()

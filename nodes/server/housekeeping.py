@@ -41,7 +41,7 @@ def budget_of(configuration: NodeConfiguration) -> Budget:
 
 
 class Housekeeping:
-    """Keeps the room of `bodies` and their `owners` current."""
+    """Tells `bodies` and their `owners` how much disk space they have, and calls `on_period`."""
 
     def __init__(
         self,
@@ -51,6 +51,7 @@ class Housekeeping:
         owners: BodyService,
         bodies: Bodies,
         space: SpaceMonitor,
+        on_period: Callable[[], None] = lambda: None,
     ) -> None:
         self._configuration = configuration
         self._loop = loop
@@ -61,7 +62,7 @@ class Housekeeping:
         self._budget = budget_of(configuration)
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
-        self.on_period: Callable[[], object] = lambda: None
+        self._on_period = on_period
 
     def begin(self) -> None:
         if self._budget.limit_bytes is not None:  # the disk may not tell its size
@@ -99,7 +100,7 @@ class Housekeeping:
             self._timer = self._loop.call_later(delay_s, self._submit)
 
     def _submit(self) -> None:
-        self.on_period()
+        self._on_period()
         try:
             self._execute(self._work, self._on_done)
         except BufferError:  # The disk thread has enough to do; skip this turn.

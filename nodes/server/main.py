@@ -22,7 +22,8 @@ from ..storage.migration.confirmation import UpgradeUnconfirmed
 from ..storage.wal import CorruptLog, ForeignLog
 from ..system import use_one_heap, use_small_stacks
 from .bootstrap_files import SecondCluster
-from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
+from .exits import EXIT_DISK, EXIT_REFUSED
+from .process import NodeProcess
 from .stall_alarm import StallAlarm
 
 EXIT_FAULT, EXIT_DATA = 1, 65

@@ -15,6 +15,7 @@ from typing import Protocol
 from ...bus.codec import Codec, PeerFrame, PublishFrame, RequestFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.publications import Gaps
+from ...protocols.allowances import Allowance
 from ...protocols.common.load import is_renewal
 from ...protocols.plugin import FOREVER, Request
 from ..engine.engine import Engine
@@ -61,12 +62,14 @@ class Receiver:
         clock: Callable[[], float],
         *,
         limits: Limits | None = None,
+        allowance: Allowance | None = None,
         deaf: bool = False,
         on_request: Callable[[bytes, str, int, int, int], None] = lambda *_: None,
         hears_claims: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`deaf` drops all published frames (for tests). `on_request` is `ClientTracker.record`."""
-        self.requests = FairQueue(limits or Limits(), clock)
+        """`allowance` is for the requests that wait. `deaf` drops all published frames (for tests).
+        `on_request` is `ClientTracker.record`."""
+        self.requests = FairQueue(limits or Limits(), clock, allowance or Allowance())
         self._on_request = on_request
         self._hears_claims = hears_claims
         self._deaf = deaf

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from ...bus.codec import Codec, TooLarge
 from ...bus.publications import Numbering
+from ...protocols.allowances import Allowance
 from ...protocols.common.resends import BULK_BYTES
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message, Notification, Request, Result
@@ -32,7 +33,7 @@ class Sockets(Protocol):
     def send_express(self, node: str, /, *frames: bytes) -> object: ...
     def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
     def publish(self, topic: bytes, frame: bytes) -> object: ...
-    def has_room(self, route: bytes, size: float, /) -> bool: ...
+    def can_send(self, route: bytes, size: float, /) -> bool: ...
 
 
 class Sender:
@@ -47,15 +48,25 @@ class Sender:
         charge: Callable[[bytes, int], None] = lambda *_: None,
         limits: OutputLimits | None = None,
         paced: Container[str] = (),
+        *,
+        waiting: Allowance | None = None,
+        unsent: Allowance | None = None,
     ) -> None:
-        """`charge` is `FairQueue.charge`. `paced` are the plugins that declare large values."""
+        """`charge` is `FairQueue.charge`. `paced` are the plugins that declare large values.
+        `BulkOutput` describes the allowances."""
         self._charge = charge
         self._codec = codec
         self._sockets = sockets
         self._counters = counters
         self._clock = clock
         self._numbering = Numbering()
-        self._bulk = BulkOutput(limits or OutputLimits(), paced, sockets.has_room)
+        self._bulk = BulkOutput(
+            limits or OutputLimits(),
+            paced,
+            sockets.can_send,
+            waiting or Allowance(),
+            unsent or Allowance(),
+        )
 
     def has_work(self) -> bool:
         """Whether output waits for another turn."""
@@ -64,11 +75,6 @@ class Sender:
     def awaits_sockets(self) -> bool:
         """Whether output waits for clients to read. No event says when they have."""
         return self._bulk.waiting_bytes > 0 and self._bulk.is_blocked
-
-    def set_memory(self, waiting_bytes: int, unsent_bytes: int) -> None:
-        """A turn's output must fit into the part of `unsent_bytes` that waiting leaves free."""
-        turn_bytes = min(OutputLimits().turn_bytes, unsent_bytes // 4)
-        self._bulk.limits = OutputLimits(turn_bytes=turn_bytes, waiting_bytes=waiting_bytes)
 
     def pace(self, effects: Effects) -> None:
         """Leave in `effects` what this turn sends."""

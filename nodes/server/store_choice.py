@@ -1,8 +1,15 @@
-"""`--initial-store`: a store for new clusters that leaves an existing embedded one as it is."""
+"""Chooses and opens a node's store.
+
+`--initial-store` is a store for new clusters that leaves an existing embedded one as it is.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import os
+from importlib import import_module
+from typing import cast
 
 import msgspec
 
@@ -11,9 +18,25 @@ from ...protocols.plugin import CONTROL
 from ...protocols.records import CONFIGURATION, Configuration
 from ...protocols.replica.snapshot import DamagedSnapshot, Reader, UnknownFormat
 from ..config.configuration import NodeConfiguration
+from ..descriptors import with_descriptors
+from ..engine.engine import Engine
 from ..storage.data_directory import Storage
+from ..stores.dispatcher import Store
 
 PROBE_TIMEOUT_S = 1.0
+
+
+def open_store(
+    urls: tuple[str, ...], engine: Engine, loop: asyncio.AbstractEventLoop
+) -> Store | None:
+    """None for the embedded store."""
+    if not urls:
+        return None
+    # Imported only when needed, to keep start-up fast.
+    store = with_descriptors(import_module, "..stores.redis_store", __package__)
+    opened = store.RedisStore(urls, lambda: engine.identity.cluster, lambda: os.urandom(8).hex())
+    opened.start_monitor(loop)
+    return cast(Store, opened)
 
 
 def choose_store(configuration: NodeConfiguration, storage: Storage) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from itertools import islice
 
 import msgspec
 
+from ..allowances import Allowance
 from ..plugin import FOREVER
 from ..raft.consensus.application import GroupView
 from ..records import GroupId, WriteNumber
@@ -65,7 +66,9 @@ class Bodies:
 
     port: BodyPort
 
-    def __init__(self, settings: BodySettings, found: Iterable[FileName]) -> None:
+    def __init__(
+        self, settings: BodySettings, found: Iterable[FileName], allowance: Allowance
+    ) -> None:
         self.settings = settings
         self.groups: dict[GroupId, GroupView] = {}
         self.stored: dict[GroupId, dict[int, int]] = {}
@@ -78,8 +81,9 @@ class Bodies:
         """When a file was last added to them. The repair resets it."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
-        self.unwritten_max = settings.unwritten_bytes
-        """A small machine lowers it."""
+        self._unwritten_max = settings.unwritten_bytes
+        allowance.follow(self._on_limit)
+        allowance.count(lambda: self.unwritten_bytes)
         self.room = Room()
         """The node keeps it current."""
         self._is_full = False
@@ -102,6 +106,9 @@ class Bodies:
         self.full_until: dict[str, float] = {}
         """How long the last report of each peer with a full disk counts."""
         self.deadline = FOREVER
+
+    def _on_limit(self, limit: int) -> None:
+        self._unwritten_max = min(self.settings.unwritten_bytes, limit)
 
     def start(self, port: BodyPort) -> None:
         """Call it before Raft starts. A crash may have left the files of a dropped replica."""
@@ -189,7 +196,7 @@ class Bodies:
         return group not in self.wanted or not any(self.missing(group))
 
     def is_behind(self) -> bool:
-        return self.unwritten_bytes > self.unwritten_max
+        return self.unwritten_bytes > self._unwritten_max
 
     def needs_entries(self, group: GroupId, number: int) -> bool:
         return any(name.group == group and name.number <= number for name in self._only_in_wal)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ..allowances import Allowance
 from ..limits.catalog import allowance_of, reserve_of
 from .state.machine import CacheMachine
 
@@ -31,11 +32,16 @@ def volatile_room(limit: int, durable: int, default_limit: int = 0) -> int:
 class Memory:
     """Durable values may take up to a limit, and volatile ones get the rest.
 
-    `limit` is the operator's. Without it, `default_limit` follows the machine. 0 means none.
+    `limit` is the operator's. Without it, `default_limit` follows `allowance`. 0 means none.
     The reserve for small caches comes on top.
     """
 
-    def __init__(self, limit: int = 0, measure_durable: Callable[[], int] = int) -> None:
+    def __init__(
+        self,
+        limit: int = 0,
+        measure_durable: Callable[[], int] = int,
+        allowance: Allowance | None = None,
+    ) -> None:
         self.limit = limit
         self.default_limit = 0
         self.measure_durable = measure_durable
@@ -49,6 +55,11 @@ class Memory:
         self.cleared: list[CacheMachine] = []
         self.evictions = 0
         self._volatile_before = self._added_at_limit = 0
+        if allowance is not None:
+            allowance.follow(self._on_limit)
+
+    def _on_limit(self, limit: int) -> None:
+        self.default_limit = limit
 
     def release(self, machine: CacheMachine) -> None:
         """Discard a machine with volatile values."""

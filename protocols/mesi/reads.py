@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from ..allowances import Allowance
 from ..checking import is_valid_name
 from ..errors import OVERLOADED, Code
-from ..plugin import FOREVER, RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
+from ..plugin import RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
 from .cacher.eviction import Line, LruCache
 from .home.home import Home
@@ -206,6 +207,7 @@ class HomeReads:
         port: Port,
         homes: Mapping[GroupId, Home],
         fallback: CacherReads,
+        output: Allowance,
         is_external: bool = False,
     ) -> None:
         self.count = 0
@@ -213,8 +215,8 @@ class HomeReads:
         """How many of those keys had no value."""
         self.frame_bytes = 0
         self.turn_bytes = 0
-        self.turn_bytes_max = FOREVER
-        """What one turn may copy for all frames. The server sets it."""
+        self._output = output
+        """Its limit is what one turn may copy for all frames."""
         self._port = port
         self._homes = {} if is_external else homes
         self._all_homes = homes
@@ -234,7 +236,7 @@ class HomeReads:
         home = self._homes.get(get.group)
         if home is None:
             return _NOT_HOME
-        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self.turn_bytes_max:
+        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self._output.limit:
             return _FRAME_FULL
         if self._clock >= self._renew_at:
             self._renew()
@@ -250,7 +252,7 @@ class HomeReads:
     def get_many(self, request: Request, position: int, get: GetMany) -> Result | None:
         if not len(get.keys) == len(get.groups) <= READS_MAX:
             return _BAD_GROUPS
-        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self.turn_bytes_max:
+        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self._output.limit:
             return _FRAME_FULL
         homes, cache, clock = self._homes, get.cache, self._clock
         if clock >= self._renew_at:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from ..allowances import Allowances
 from ..checking import ValidatingPlugin
 from ..common.term_stamp import stamped
 from ..errors import Code
@@ -92,14 +93,14 @@ class SessionPlugin(ValidatingPlugin):
     messages: Sequence[type[Message]] = MESSAGES
     refusals = ((TABLE_FULL, catalog.SESSIONS),)
 
-    def __init__(self) -> None:
+    def __init__(self, allowances: Allowances | None = None) -> None:
         super().__init__()
         self.supported: Versions = ()
         self.disk_full: Callable[[], bool] = lambda: False
         self.connected: Callable[[], Sequence[ConnectedClient]] = tuple
         self.when_counted: Callable[[Callable[[], None]], None] = lambda respond: respond()
         """The server replaces it, to delay a status while it counts many queues."""
-        self.reservations = Reservations()
+        self.reservations = Reservations(allowances or Allowances())
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
         self._keepalives = KeepaliveBatch()

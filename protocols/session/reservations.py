@@ -1,12 +1,12 @@
-"""Hands out a node's room for large requests, so that those wait at their senders.
+"""Hands out a node's credit for large requests, so that those wait at their senders.
 
 libzmq reads whatever arrives, and its limits count the messages of each connection. Even a limit of
-one would let every client put its largest request into the node's memory. So a client reserves room
-first (`clients/core/sending/reservations.py`), and keeps it until it has the responses.
+one would let every client put its largest request into the node's memory. So a client reserves
+credit first (`clients/core/sending/reservations.py`), and keeps it until it has the responses.
 
 A grant is held for the whole upload. So slow clients, modest requests and all others wait in
 separate lines, and a line that holds nothing may always take one request. Within a line, clients
-get room in the order in which they began to wait. None of this is replicated.
+get credit in the order in which they began to wait. None of this is replicated.
 """
 
 from __future__ import annotations
@@ -16,18 +16,26 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ..allowances import Allowances
 from ..plugin import FOREVER, ClientId
 from .messages import RESERVATION_S, ReserveRoom, RoomNotification
 
 SPARE_DIVISOR = 4
-"""A client that waits for nobody gets this part of what is free in the first half of the room. That
-saves it the next round trips, and leaves the second half to exact reservations."""
+"""A client that waits for nobody gets this part of what is free in the first half of the credit.
+That saves it the next round trips, and leaves the second half to exact reservations."""
 
 MODEST_BYTES = 256 << 10
 
+REQUEST_COPIES = 3
+"""A write in progress is also a log entry, a WAL batch and frames to followers, though not all at
+the same time."""
+
+CLIENTS_PER_SHARE = 256
+"""So many clients fit into `unreserved_requests` if all send as much as they may."""
+
 
 class _Line:
-    """Its clients get room while all reservations take at most the part `share` of it."""
+    """Its clients get credit while all reservations take at most the part `share` of it."""
 
     def __init__(self, share: float) -> None:
         self.share = share
@@ -45,17 +53,26 @@ class _Reservation(msgspec.Struct):
 
 
 class Reservations:
-    """The reservations at one node. The server sets `room_bytes` and `unreserved_bytes`."""
+    """The reservations at one node."""
 
-    def __init__(self) -> None:
-        self.room_bytes = 0
+    def __init__(self, allowances: Allowances) -> None:
+        self.credit_bytes = 0
+        """What all clients together may reserve."""
         self.unreserved_bytes = 0
         """What each client may have in flight without a reservation. 0 means any amount."""
         self.waits = 0
-        """How often a client has had to wait for room."""
+        """How often a client has had to wait for credit."""
         self._reservations: OrderedDict[ClientId, _Reservation] = OrderedDict()
         """Ordered by expiry."""
         self._modest, self._large, self._slow = self._lines = _Line(1), _Line(1), _Line(0.5)
+        allowances.requests.follow(self._on_requests_limit)
+        allowances.unreserved_requests.follow(self._on_unreserved_limit)
+
+    def _on_requests_limit(self, limit: int) -> None:
+        self.credit_bytes = limit // REQUEST_COPIES
+
+    def _on_unreserved_limit(self, limit: int) -> None:
+        self.unreserved_bytes = limit // CLIENTS_PER_SHARE
 
     @property
     def reserved_bytes(self) -> int:
@@ -113,12 +130,12 @@ class Reservations:
         return self._modest if request.wanted <= MODEST_BYTES else self._large
 
     def _fits(self, request: ReserveRoom, line: _Line) -> bool:
-        has_room = self.reserved_bytes + request.wanted <= self.room_bytes * line.share
-        return has_room or not (line.reserved_bytes or request.in_flight)
+        has_credit = self.reserved_bytes + request.wanted <= self.credit_bytes * line.share
+        return has_credit or not (line.reserved_bytes or request.in_flight)
 
     def _grant(self, reservation: _Reservation, line: _Line) -> None:
         request = reservation.request
-        free = self.room_bytes // 2 - self.reserved_bytes
+        free = self.credit_bytes // 2 - self.reserved_bytes
         spare = 0 if self.has_waiters else free // SPARE_DIVISOR
         reservation.granted = max(request.wanted, spare)
         reservation.line.reserved_bytes -= request.in_flight
@@ -126,7 +143,7 @@ class Reservations:
         line.reserved_bytes += request.in_flight + reservation.granted
 
     def _end(self, client: ClientId, keeps_place_in: _Line | None = None) -> None:
-        """Free a reservation's room."""
+        """Free a reservation's credit."""
         if (reservation := self._reservations.pop(client, None)) is not None:
             reservation.line.reserved_bytes -= reservation.request.in_flight + reservation.granted
             line = self._line_of(reservation.request)

@@ -14,6 +14,7 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from ..access import AccessPolicy, Deny, listing
+from ..allowances import Allowances
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..metrics import Metric, counter, gauge
@@ -47,7 +48,7 @@ _TOO_LARGE = Failure(
 
 
 BLOCKED_POLL_S = 0.005
-"""How often the relay looks whether full sockets have room again."""
+"""How often the relay looks whether full sockets take output again."""
 
 
 class TopicPlugin(Replicated):
@@ -57,21 +58,19 @@ class TopicPlugin(Replicated):
     node_full = NODE_FULL
     placement: Literal["control", "partitioned"] = "partitioned"
 
-    def __init__(self) -> None:
+    def __init__(self, allowances: Allowances | None = None) -> None:
         self.access_policy = AccessPolicy("topic", status=listing("topics"), trim=self._trim)
         self.feeds = Feeds()
         self.limits = RelayLimits()
-        self.has_room: Callable[[], bool] = lambda: True
+        self._allowance = (allowances or Allowances()).topic_relay
+        self.can_send: Callable[[], bool] = lambda: True
         """Whether the node's sockets take a large notification. The server replaces it."""
         self._led: dict[GroupId, tuple[int, float]] = {}
         """The term of each group that this node leads, and when that began."""
 
     def start(self, port: Port) -> None:
         super().start(port)
-        self._relay = Relay(port, self.feeds, self.limits, lambda: self.has_room())
-
-    def set_memory(self, waiting_bytes: int) -> None:
-        self._relay.set_memory(waiting_bytes)
+        self._relay = Relay(port, self.feeds, self.limits, self._allowance, lambda: self.can_send())
 
     def machine(self, group: GroupId) -> None:
         return None

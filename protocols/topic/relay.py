@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..allowances import Allowance
 from ..errors import OVERLOADED, Code
 from ..plugin import ClientId, Failure, GroupId, Port, Request
 from .feeds import Batch, Feeds
@@ -41,14 +42,10 @@ BULK_BYTES = 4_096
 class RelayLimits(NamedTuple):
     """`turn_cost` is in the units of `Feeds.relay`: about 60 subscribers, or 1 MiB.
 
-    `waiting_bytes` counts a message once, and again for each subscriber. It therefore bounds both
-    the memory and the wait.
-
     `answered` is how many publishers' last responses are kept.
     """
 
     turn_cost: int = 1_024
-    waiting_bytes: int = 256 << 20
     answered: int = 4_096
 
 
@@ -56,7 +53,7 @@ class _Waiting(msgspec.Struct):
     request: Request
     batch: Batch
     weight_bytes: int
-    """What it counts towards `waiting_bytes`."""
+    """What it counts towards the allowance's limit."""
     result: Published
 
 
@@ -78,15 +75,23 @@ class _Lane(msgspec.Struct):
 class Relay:
     """Each turn calls `begin_turn`, and `add` for each confirmed publish.
 
-    `has_room` tells whether the node's sockets take a large notification.
+    Against the limit of `allowance`, a message counts once, and again for each subscriber. The
+    limit therefore bounds both the memory and the wait.
+
+    `can_send` tells whether the node's sockets take a large notification.
     """
 
     def __init__(
-        self, port: Port, feeds: Feeds, limits: RelayLimits, has_room: Callable[[], bool]
+        self,
+        port: Port,
+        feeds: Feeds,
+        limits: RelayLimits,
+        allowance: Allowance,
+        can_send: Callable[[], bool],
     ) -> None:
         self.is_blocked = False
         """Whether the last step found the sockets full."""
-        self._has_room = has_room
+        self._can_send = can_send
         self._port = port
         self._feeds = feeds
         self._limits = limits
@@ -99,13 +104,15 @@ class Relay:
         self._virtual_time = 0
         self._numbers = count()
         self._cost_left = limits.turn_cost
+        self._allowance = allowance
+        allowance.count(self._measure)
 
     @property
     def has_work(self) -> bool:
         return bool(self._schedule)
 
-    def set_memory(self, waiting_bytes: int) -> None:
-        self._limits = self._limits._replace(waiting_bytes=waiting_bytes)
+    def _measure(self) -> int:
+        return sum([waiting.batch.size for waiting in self._unanswered.values()])
 
     def begin_turn(self) -> None:
         self._cost_left = self._limits.turn_cost
@@ -113,7 +120,7 @@ class Relay:
 
     def add(self, request: Request, rows: tuple[Row, ...], keys: Keys = ()) -> None:
         """Relay the request's one publish and respond, now or in a later turn."""
-        group, limit = request.group, self._limits.waiting_bytes
+        group, limit = request.group, self._allowance.limit
         answered = self._answered.get((group, request.client))
         if answered is not None and answered.is_for(rows):
             self._port.reply(request, [answered.result])
@@ -125,7 +132,7 @@ class Relay:
         weight_bytes = min(size * copies, max(limit // 4, size if self._weight_bytes else 0))
         topic = rows[0][1] if rows else ""
         lane = self._lanes.get((group, topic)) or _Lane(group, topic, deque())
-        # A lane gets at most as much as is still free, so that it leaves room for others.
+        # A lane gets at most as much as is still free, so that it leaves some for others.
         is_full = lane.weight_bytes + weight_bytes >= limit - self._weight_bytes
         if is_full or (group, request.client) in self._unanswered:
             self._port.reply(request, [REFUSED])
@@ -170,7 +177,7 @@ class Relay:
             is_bulk = sum([batch.size for batch in batches]) > BULK_BYTES
             for cost in self._feeds.relay(lane.group, batches, self._port.notify):
                 yield cost
-                while is_bulk and not self._has_room():
+                while is_bulk and not self._can_send():
                     self.is_blocked = True
                     yield self._limits.turn_cost
             for waiting in taken:
@@ -194,7 +201,7 @@ class Relay:
 
     def check(self) -> None:
         by_lane = sum([lane.weight_bytes for lane in self._lanes.values()])
-        assert by_lane == self._weight_bytes <= self._limits.waiting_bytes
+        assert by_lane == self._weight_bytes <= self._allowance.limit
         assert len(self._schedule) == len(self._lanes)
 
 

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.bus.limits import send_limit
+from coterie.protocols.allowances import Allowance
 
 MIB = 2**20
 MESSAGE = bytes(MIB)
@@ -46,11 +47,20 @@ def small_node(monkeypatch):
     node = SimpleNamespace(now=0.0, acked=dict.fromkeys(range(20), 1), closed=[])
     monkeypatch.setattr(send_limit, "bytes_acked", node.acked.get)
     monkeypatch.setattr(send_limit, "monotonic", lambda: node.now)
-    node.limit = send_limit.SendLimit(Counter(), lambda *_: True, node.closed.append)
-    node.limit.total_bytes = 8 * MIB - 100
+    node.allowance = Allowance(8 * MIB - 100)
+    node.limit = send_limit.SendLimit(
+        Counter(), lambda *_: True, node.closed.append, allowance=node.allowance
+    )
     for descriptor in node.acked:
         node.limit.on_route(b"%d" % descriptor, descriptor)
     return node
+
+
+def test_the_use_is_what_clients_have_yet_to_acknowledge(small_node):
+    assert small_node.limit.send(b"0", MESSAGE) and small_node.limit.send(b"1", MESSAGE)
+    assert small_node.allowance.used() == pytest.approx(2 * MIB, abs=2)
+    small_node.acked[0] += MIB
+    assert small_node.allowance.used() == pytest.approx(MIB, abs=2)
 
 
 def test_one_message_for_each_of_many_clients_stays_within_the_total(small_node):
@@ -63,25 +73,25 @@ def test_senders_wait_before_anything_is_dropped(small_node):
     limit = small_node.limit
     for number in range(4):
         limit.send(b"%d" % number, MESSAGE)
-    assert not limit.has_room(b"0") and limit.has_room(b"4")
+    assert not limit.can_send(b"0") and limit.can_send(b"4")
     for number in (4, 5):
         limit.send(b"%d" % number, MESSAGE)
-    assert not limit.has_room(b"6")
+    assert not limit.can_send(b"6")
 
 
 def test_only_the_clients_that_read_nothing_lose_their_connections(small_node):
     limit = small_node.limit
     for number in range(7):
         limit.send(b"%d" % number, MESSAGE)
-    assert not limit.has_room(b"7")
+    assert not limit.can_send(b"7")
     small_node.now += send_limit.STALLED_S
     small_node.acked[0] += 1_000
-    assert limit.has_room(b"7")
+    assert limit.can_send(b"7")
     assert small_node.closed == [b"%d" % number for number in range(1, 7)]
 
 
 def test_modest_messages_pass_slow_readers_but_have_a_bound_too(small_node):
     limit, modest = small_node.limit, bytes(send_limit.MODEST_BYTES)
     limit.send(b"0", bytes(9 * MIB))
-    assert limit.has_room(b"1", len(modest)) and not limit.has_room(b"1", MIB)
+    assert limit.can_send(b"1", len(modest)) and not limit.can_send(b"1", MIB)
     assert sum(limit.send(b"%d" % number, modest) for number in range(1, 20)) == 8

@@ -10,6 +10,7 @@ from coterie.nodes.server import housekeeping
 from coterie.nodes.server.housekeeping import Housekeeping, budget_of
 from coterie.nodes.storage.room import Usage, divide
 from coterie.nodes.storage.space import SpaceMonitor
+from coterie.protocols.allowances import Allowances
 from coterie.protocols.queue.quotas import UNLIMITED, Quotas, allowance_of
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -55,7 +56,7 @@ class Node:
         self.timers, self.jobs, self.full = [], [], False
         self.usage = Mock(return_value=SimpleNamespace(total=100 * GIB, free=50 * GIB))
         monkeypatch.setattr(housekeeping.shutil, "disk_usage", self.usage)
-        self.quotas = Quotas(256 * MIB)
+        self.quotas = Quotas(256 * MIB, Allowances())
         self.bodies = Mock(stored_bytes=lambda: 0)
         self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
         self.disk.reserved_bytes.return_value = reserve

@@ -11,7 +11,7 @@ from coterie.__main__ import EX_USAGE, cli
 from coterie.bench.verification.chaos import command as chaos
 from coterie.clients.cli import child_process, supervisor
 from coterie.nodes.memory import watch
-from coterie.nodes.server import main, process
+from coterie.nodes.server import exits, main
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
@@ -67,7 +67,7 @@ def error_codes(kind=click.ClickException):
 def test_the_table_lists_exactly_the_exit_codes_of_the_code(generator):
     assert list(generator["commands"](cli))  # imports every command, and so its errors
     of_lock = {supervisor.NOT_FOUND, supervisor.NOT_EXECUTABLE, child_process.LOST}
-    of_node = constants(main, watch, process)
+    of_node = constants(main, watch, exits)
     everything = {EX_USAGE} | of_lock | error_codes() | of_node | constants(chaos)
     assert documented_codes() == everything
     assert documented_codes("`lock`") >= of_lock

@@ -10,6 +10,7 @@ from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.snapshots import BLOCK_BYTES
 from coterie.nodes.storage.wal import Batch
+from coterie.protocols.allowances import Allowances
 from coterie.protocols.plugin import Command, Request
 from coterie.protocols.plugin_hosting.faults import PluginError, UnsupportedVersion
 from coterie.protocols.plugin_hosting.journal import JOURNAL_BYTES
@@ -87,7 +88,7 @@ class Engines:
         self.incarnations = dict.fromkeys(nodes, 1)
         self.engines, self.inboxes, self.results, self.stops, self.files = {}, {}, {}, {}, {}
         self.now, self.sequence, self.cut = 0.0, 0, ()
-        self.warnings = []
+        self.warnings, self.allowances = [], {}
         if recording:
             self.records, self.files, self.sequence = recorded_disks(recording)
         self.restart(*plugins, nodes=[node for node in nodes if node not in down])
@@ -96,13 +97,14 @@ class Engines:
         for node in self.nodes if nodes is None else nodes:
             replay = Replay()
             replay.take(Batch(1, 0, 0, self.records[node]))
-            installed = [*builtin(), *(plugin() for plugin in plugins)]
+            allowances = self.allowances[node] = Allowances()
+            installed = [*builtin(allowances=allowances), *(plugin() for plugin in plugins)]
             self.engines[node] = engine = assemble(
                 Identity(0, node, self.incarnations[node]), installed, self.settings,
                 [Member(name, 0, True) for name in self.nodes], replay.groups(), int(node[1:]),
                 lambda replica, snapshot: restore(replica, self._blocks(snapshot)),
                 common_versions(versions_of(installed), [((CLUSTER, self.version),)]),
-                journal_bytes=self.journal_bytes,
+                journal_bytes=self.journal_bytes, allowances=allowances,
             )  # fmt: skip
             self.inboxes[node] = deque()
             self.stops.pop(node, None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from coterie.protocols.allowances import Allowances
 from coterie.protocols.plugin import Message
 from coterie.protocols.queue.messages import (
     ConsumerCredit,
@@ -23,9 +24,10 @@ from support.control_group import ControlGroup, DirectPort
 class Harness:
     """One node that leads partition 1, turn by turn."""
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, allowances: Allowances | None = None, **settings: Any) -> None:
         self.group = ControlGroup(group=1)
-        self.plugin = QueuePlugin(**settings)
+        self.allowances = allowances or Allowances()
+        self.plugin = QueuePlugin(allowances=self.allowances, **settings)
         self.port = DirectPort(self.group, self.plugin)
         self.sequence = 0
         self.elect()

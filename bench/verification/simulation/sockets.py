@@ -14,12 +14,12 @@ from ....bus.codec import Codec, Envelope, PeerFrame, PublishFrame, RequestFrame
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.counters import Counters
-from ....nodes.server.bulk_output import OutputLimits
-from ....nodes.server.fair_queue import Limits
 from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
+from ....protocols.allowances import Allowance
 from ....protocols.common.load import with_values
 from ....protocols.registry import builtin
+from .mix import FlowControl
 from .network import Frame, PeerExpress
 from .violation import Violation
 
@@ -102,8 +102,7 @@ class SimulatedSockets:
         codec: SimulatedCodec,
         subscribers: Callable[[bytes], list[str]],
         nodes: Collection[str],
-        limits: Limits,
-        output: OutputLimits,
+        flow: FlowControl,
     ) -> None:
         self.inbox: deque[tuple[str, Any]] = deque()
         self.outgoing: list[tuple[Any, Any]] = []
@@ -114,9 +113,25 @@ class SimulatedSockets:
         self._current: tuple[Any, Any] = ("", b"")
         """The (sender, frame) that the receiver takes next."""
         counters, clock = NoCounters(), float  # time stands still within a turn
-        self._receiver = Receiver(codec, self, counters, clock, limits=limits)
+        self._receiver = Receiver(
+            codec,
+            self,
+            counters,
+            clock,
+            limits=flow.limits,
+            allowance=Allowance(flow.requests_bytes),
+        )
         self.requests = self._receiver.requests
-        self._sender = Sender(codec, self, counters, clock, self.requests.charge, output, _PACED)
+        self._sender = Sender(
+            codec,
+            self,
+            counters,
+            clock,
+            self.requests.charge,
+            flow.output,
+            _PACED,
+            waiting=Allowance(flow.output_bytes),
+        )
 
     def has_work(self, engine: Engine) -> bool:
         return bool(self.inbox) or self._sender.has_work() or self.requests.has_work(engine)
@@ -157,7 +172,7 @@ class SimulatedSockets:
 
     receive_peers = receive_clients
 
-    def has_room(self, route: Any = None, size: float = 0) -> bool:
+    def can_send(self, route: Any = None, size: float = 0) -> bool:
         return not self.are_full
 
     def pause_clients(self, seconds: float) -> None:

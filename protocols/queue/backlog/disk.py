@@ -24,11 +24,11 @@ class BodyDisk:
         source: BodySource,
         repair: RepairSource,
         settings: SpillSettings,
-        cache_bytes: int,
+        reader: BodyReader,
         wake: Callable[[], object],
     ) -> None:
         self.source = source
-        self.reader = BodyReader(source, cache_bytes, wake)
+        self.reader = reader
         self.peeks = Peeks(self.reader)
         self.spillers: dict[GroupId, Spiller] = {}
         self.markers: dict[GroupId, UnreadableMarker] = {}

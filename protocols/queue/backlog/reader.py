@@ -16,6 +16,7 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from ...allowances import Allowance
 from ...plugin import GroupId
 from ...replica.body_files import Blocks, BodySource
 from ..messages import Row
@@ -55,11 +56,17 @@ class Load(msgspec.Struct, gc=False, eq=False):
 
 
 class BodyReader:
-    """Serves all partitions of a node. `wake` gives the plugin a turn."""
+    """Serves all partitions of a node. `wake` gives the plugin a turn.
 
-    def __init__(self, source: BodySource, cache_bytes: int, wake: Callable[[], object]) -> None:
+    The cache holds at most `cache_bytes`, and stays within `allowance`.
+    """
+
+    def __init__(
+        self, source: BodySource, cache_bytes: int, allowance: Allowance, wake: Callable[[], object]
+    ) -> None:
         self._source = source
-        self.cache_bytes = cache_bytes
+        self._cache_bytes = cache_bytes
+        self._allowance = allowance
         self._ahead_bytes = min(AHEAD_BYTES, cache_bytes // 4)
         self._wake = wake
         self.cached_bytes = 0
@@ -70,6 +77,7 @@ class BodyReader:
         self._reads_ahead = 0
         self._active: list[Load] = []
         self._queued: deque[Load] = deque()
+        allowance.count(lambda: self.cached_bytes)
 
     def rows(
         self,
@@ -229,7 +237,8 @@ class BodyReader:
         if address not in self._cache:
             self.cached_bytes += len(block)
             self._cache[address] = block, index
-        while self.cached_bytes > self.cache_bytes and len(self._cache) > 1:
+        limit = min(self._cache_bytes, self._allowance.limit)
+        while self.cached_bytes > limit and len(self._cache) > 1:
             _, (evicted, _) = self._cache.popitem(last=False)
             self.cached_bytes -= len(evicted)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...plugin import FOREVER
+from ...allowances import Allowance
 from ...records import GroupId
 from ..consensus.state.group import Group
 from ..consensus.state.log import total_size
@@ -20,17 +20,20 @@ from . import compaction
 class LogMemory:
     """`kept_bytes` of each log stay in memory, even if no follower is known to need them."""
 
-    def __init__(self, settings: Settings, groups: Mapping[GroupId, Group]) -> None:
-        self.share_bytes = FOREVER
+    def __init__(
+        self, settings: Settings, groups: Mapping[GroupId, Group], allowance: Allowance
+    ) -> None:
         self.kept_bytes = min(settings.replicated_tail_bytes, settings.tail_bytes)
         self._settings = settings
         self._groups = groups
+        self._allowance = allowance
+        allowance.follow(self._on_limit)
+        allowance.count(self._total_bytes)
 
-    def set_share(self, share_bytes: int) -> None:
+    def _on_limit(self, limit: int) -> None:
         """Half of the share is left for the followers that lag."""
         settings = self._settings
-        per_group = share_bytes // 2 // len(self._groups)
-        self.share_bytes = share_bytes
+        per_group = limit // 2 // len(self._groups)
         self.kept_bytes = min(settings.replicated_tail_bytes, settings.tail_bytes, per_group)
 
     def trim(self, group: Group) -> None:
@@ -44,7 +47,7 @@ class LogMemory:
             self._enforce_share()
 
     def _enforce_share(self) -> None:
-        excess = self._total_bytes() - self.share_bytes
+        excess = self._total_bytes() - self._allowance.limit
         if excess <= 0:
             return
         for group in sorted(self._groups.values(), key=lambda one: -one.log.bytes):
@@ -59,14 +62,14 @@ class LogMemory:
 
         Followers can commit without their leader's disk, so nothing else would bound them.
         """
-        if self._total_bytes() <= self.share_bytes:
+        if self._total_bytes() <= self._allowance.limit:
             return False
         unwritten = [
             total_size(group.log.between(group.disk.index + 1, group.replica.applied))
             for group in self._groups.values()
             if group.log.base <= group.disk.index < group.replica.applied
         ]
-        return sum(unwritten) > self.share_bytes
+        return sum(unwritten) > self._allowance.limit
 
     def _total_bytes(self) -> int:
         return sum([group.log.bytes for group in self._groups.values()])

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ...plugin import FOREVER
+from ...allowances import Allowances
 from ...records import GroupId
 from ..consensus.state.group import Group
 from ..consensus.state.turn import Turn
@@ -40,14 +40,19 @@ CHECKS = 32
 
 
 class ReplayBudget:
-    def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group]) -> None:
-        self.spare_memory_bytes = FOREVER
-        """What the machine has left for a replay. The server keeps it current."""
-        self.least_bytes = turn.settings.replay_bytes
+    def __init__(
+        self, turn: Turn[Group], groups: Mapping[GroupId, Group], allowances: Allowances
+    ) -> None:
+        self._spare = allowances.spare_replay
+        self._least_bytes = turn.settings.replay_bytes
         """The memory that a replay may take in any case. A small machine lowers it."""
         self._turn = turn
         self._groups = groups
         self._check_at_bytes = 0
+        allowances.least_replay.follow(self._on_least_limit)
+
+    def _on_least_limit(self, limit: int) -> None:
+        self._least_bytes = min(self._turn.settings.replay_bytes, limit)
 
     def check(self, can_save: Callable[[Group], bool]) -> Group | None:
         """The group that should take a snapshot now, if any."""
@@ -56,7 +61,7 @@ class ReplayBudget:
             return None
         groups = self._savable()
         if not self._is_exceeded(groups):
-            self._check_at_bytes = turn.applied_bytes + self.least_bytes // CHECKS
+            self._check_at_bytes = turn.applied_bytes + self._least_bytes // CHECKS
             return None
         longest = max(groups, key=_cost)
         return longest if can_save(longest) else None
@@ -67,7 +72,7 @@ class ReplayBudget:
             return False
         groups = self._savable()
         size = sum(group.growth.replay_bytes for group in groups)
-        return size > OVERRUN_FACTOR * max(self.least_bytes, self.spare_memory_bytes)
+        return size > OVERRUN_FACTOR * max(self._least_bytes, self._spare.limit)
 
     def _savable(self) -> list[Group]:
         groups = self._groups.values()
@@ -77,7 +82,7 @@ class ReplayBudget:
         entries = sum(group.growth.replay_entries for group in groups)
         size = sum(group.growth.replay_bytes for group in groups)
         work = sum(map(_work, groups))
-        if size <= self.least_bytes and work <= self._turn.settings.replay_bytes:
+        if size <= self._least_bytes and work <= self._turn.settings.replay_bytes:
             return False
         operations = entries + sum(group.growth.replay_operations for group in groups)
         saved_bytes = sum(group.snapshot.size for group in groups if group.snapshot)
@@ -85,7 +90,7 @@ class ReplayBudget:
         records += saved_bytes // RECORD_BYTES
         return (
             work > BYTES_SHARE * saved_bytes
-            or sum(map(_memory, groups)) > self.spare_memory_bytes
+            or sum(map(_memory, groups)) > self._spare.limit
             or operations > OPERATIONS_SHARE * records
         )
 

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from ...allowances import Allowances
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
 from ...records import Entry, GroupId, Snapshot, WriteNumber
@@ -93,11 +94,12 @@ class Snapshots:
         replicas: Replicas,
         groups: Mapping[GroupId, Group],
         digests: Digests,
+        allowances: Allowances,
     ) -> None:
         self.reclaimer = Reclaimer(turn, groups, self.request)
         self.rewriter = Rewriter(turn, groups, self.schedule, self._is_saving)
-        self.replay_budget = ReplayBudget(turn, groups)
-        self.log_memory = LogMemory(turn.settings, groups)
+        self.replay_budget = ReplayBudget(turn, groups, allowances)
+        self.log_memory = LogMemory(turn.settings, groups, allowances.log_tail)
         self._captures: dict[GroupId, Capture] = {}
         self._unrecorded: dict[GroupId, Snapshot] = {}
         """Saved snapshots that wait for `ExternalData.needs_entries`."""
@@ -116,6 +118,7 @@ class Snapshots:
         self._pending_drops: list[tuple[WriteNumber, GroupId]] = []
         self._paused_until = -FOREVER
         self.taken = self.installed = self.resumed = 0
+        allowances.incoming_snapshots.count(self.incoming_bytes)
 
     # --- taking snapshots ---
 

@@ -38,6 +38,7 @@ from coterie.bus.limits import message_limit, publish_limit
 from coterie.bus.node_sockets import IO_THREADS, NodeSockets
 from coterie.bus.relay.node_link import OUTBOX_MESSAGES
 from coterie.bus.zeromq.descriptors import borrowed
+from coterie.protocols.allowances import Allowance
 from coterie.protocols.raft.settings import Settings
 
 from support.processes import DEADLINE_S, eventually
@@ -59,6 +60,7 @@ class Node:
         self.routes: dict[bytes, int] = {}
         self.echo = True
         self.scheduled = False
+        self.publications = Allowance()
         try:
             self.sockets = NodeSockets(
                 self.context,
@@ -67,6 +69,7 @@ class Node:
                 clients=clients,
                 peers=peers,
                 publish=publish,
+                published=self.publications,
             )
         except BaseException:
             self.context.term()
@@ -737,12 +740,15 @@ def test_a_subscriber_that_does_not_read_is_disconnected(foreign, share) -> None
             silent.connect(sockets.publish_endpoint)
             await eventually(lambda: sockets.counters["subscriptions"] == 2, "the subscriptions")
             frame = bytes(1 << 20)
-            sockets.set_memory(share, share)
+            node.publications.set_limit(share)
+            uses = []
             for _ in range(2 * share // len(frame)):
                 sockets.publish(b"t", frame)
                 await eventually(lambda: reader.sockets.receive_published(TURN), "the frame")
+                uses.append(node.publications.used())
             assert sockets.counters["send_full"] == 1
             await eventually(lambda: sockets.connections()["publish"] == 1, "the disconnect")
+            assert max(uses) > share // 2 and not node.publications.used()
 
     run(test)
 

@@ -13,6 +13,7 @@ import pytest
 from coterie import TopicMessage
 from coterie.clients.core.topics.records import Subscriber
 from coterie.nodes.gateway import server, shared_topics, topics
+from coterie.protocols.allowances import Allowance
 
 from support.fixtures import path_name  # noqa: F401
 from support.http_client import http_request
@@ -92,8 +93,7 @@ def test_a_stream_that_is_behind_or_has_a_gap_is_flagged_alone(monkeypatch):
 
 def test_the_quietest_topics_give_up_their_buffers_and_flag_the_loss():
     async def main():
-        buffers = shared_topics.Buffers()
-        buffers.limit_bytes = 2_500
+        buffers = shared_topics.StreamBuffers(Allowance(2_500))
         topics = [shared_topics.Recent(None, name, buffers) for name in "abc"]
         readers = [shared_topics.Reader(recent) for recent in topics]
         for recent in topics:

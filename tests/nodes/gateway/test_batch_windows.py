@@ -11,6 +11,8 @@ from coterie.nodes.gateway.cache_batches import BatchWindows, CacheBatchRoutes
 from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.paths import Target
 from coterie.nodes.gateway.routing import Request
+from coterie.nodes.memory.shares import MOST
+from coterie.protocols.allowances import Allowance
 
 KEYS = [str(number) for number in range(1_000)]
 
@@ -26,7 +28,9 @@ KEYS = [str(number) for number in range(1_000)]
 def test_a_batch_beyond_the_window_is_refused_without_effect(verb, body, admitted, monkeypatch):
     monkeypatch.setattr(pacing, "BULK_WAIT_S", 0)
     cluster, stalled = Mock(), Mock(side_effect=lambda *_: asyncio.Future())
-    routes = CacheBatchRoutes(cluster, IdempotencyCache(), BatchWindows())
+    routes = CacheBatchRoutes(
+        cluster, IdempotencyCache(Allowance()), BatchWindows(Allowance(MOST.http_batch_reads))
+    )
     routes._read = cluster.cache()._write = cluster.cache().delete_many = stalled
     request = Request("POST", Target("api", ""), {}, json.dumps(body).encode(), query={"name": "c"})
 

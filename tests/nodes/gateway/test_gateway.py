@@ -32,6 +32,7 @@ from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request, Router, routes_of
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.nodes.gateway.sessions import SessionBody, SessionRoutes
+from coterie.protocols.allowances import Allowance
 
 
 def refused(function: Any, *arguments: Any) -> int:
@@ -298,5 +299,5 @@ def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
     nobody: Any = None
     requested = Request("POST", paths.Target("queue", "\udcff"), {"Idempotency-Key": "k"}, b"")
     with pytest.raises(HttpError) as caught:
-        asyncio.run(QueueRoutes(nobody, IdempotencyCache()).receive(requested))
+        asyncio.run(QueueRoutes(nobody, IdempotencyCache(Allowance())).receive(requested))
     assert caught.value.status == 400

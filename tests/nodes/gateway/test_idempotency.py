@@ -9,6 +9,7 @@ from coterie.nodes.gateway import idempotency, paths
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.queues import Received, ReceivedList
 from coterie.nodes.gateway.routing import Request, Response
+from coterie.protocols.allowances import Allowance
 from coterie.protocols.users.messages import User
 from coterie.protocols.users.rules import NODE, Rights
 
@@ -17,7 +18,8 @@ class Queue:
     """Leases a new message for each receive that gets through the cache."""
 
     def __init__(self, body="", **options):
-        self.cache, self.body = idempotency.IdempotencyCache(**options), body
+        self.allowance = Allowance()
+        self.cache, self.body = idempotency.IdempotencyCache(self.allowance, **options), body
         self.ids, self.leased = count(), set()
 
     async def receive(self, key, rights=NODE):
@@ -85,7 +87,7 @@ def test_an_idle_cache_frees_its_responses(monkeypatch):
 def test_a_full_cache_leaves_a_request_to_the_clusters_records():
     async def main():
         queue = Queue()
-        queue.cache.limit_bytes = 1
+        queue.allowance.set_limit(1)
         assert [await queue.receive(key) for key in "aba"] == ["0", "1", "0"]
         assert len(queue.cache._cache) == 1
 
@@ -95,7 +97,7 @@ def test_a_full_cache_leaves_a_request_to_the_clusters_records():
 def test_receives_that_waited_together_do_not_overfill_the_cache():
     async def main():
         queue = Queue()
-        queue.cache.limit_bytes = 1
+        queue.allowance.set_limit(1)
         await asyncio.gather(*[queue.receive(str(key)) for key in range(100)])
         assert (len(queue.leased), len(queue.cache._cache)) == (100, 1)
 

@@ -151,7 +151,7 @@ def test_stalled_uploads_hold_up_no_other(monkeypatch, stalls_at):
 def test_slow_uploads_are_bounded_and_give_their_room_back(monkeypatch, ending):
     site = Site(monkeypatch)
     monkeypatch.setattr(uploads, "PROMPT_S", 0)
-    site.gateway._uploads.set_memory(MOST.http_uploads, 2 * MIB)
+    site.gateway._buffers.allowances.http_slow_uploads.set_limit(2 * MIB)
     monkeypatch.setattr(uploads, "BODY_S", 0.2 if ending == "timeout" else uploads.BODY_S)
 
     async def run():
@@ -178,7 +178,7 @@ def test_slow_uploads_are_bounded_and_give_their_room_back(monkeypatch, ending):
 
 def test_long_polls_with_large_bodies_hold_up_no_upload(monkeypatch):
     site = Site(monkeypatch)
-    site.gateway._uploads.set_memory(MIB, MOST.http_slow_uploads)
+    site.gateway._buffers.allowances.http_uploads.set_limit(MIB)
 
     async def run():
         padded = b"{}".ljust(2 * CHUNK)

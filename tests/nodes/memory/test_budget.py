@@ -7,8 +7,9 @@ import pytest
 from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.memory import budget as memory_budget
 from coterie.nodes.memory.budget import MemoryBudget, divide
+from coterie.nodes.memory.buffers import Buffers
 from coterie.nodes.memory.machine import available_bytes
-from coterie.protocols.mesi.plugin import MesiPlugin
+from coterie.protocols.mesi.memory import Memory
 
 from support.queue_leader import Harness
 
@@ -107,11 +108,10 @@ def test_queues_displace_volatile_values_but_leave_room_for_a_given_limit():
 def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 512 * MIB)
     monkeypatch.setattr(memory_budget, "resident_bytes", int)
-    queue, cache = Harness().plugin, MesiPlugin()
-    cache.memory.measure_durable = int
-    budget = MemoryBudget(NodeConfiguration.from_options({}), [queue, cache], str)
+    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    queue = Harness(budget.allowances).plugin
     pool = budget.update(members=1).queues
-    cache.memory.measure_durable = lambda: pool - 40 * MIB
+    budget.allowances.caches.count(lambda: pool - 40 * MIB)
     budget.on_turn(1.0, log_writes=0)
     assert queue.quotas.memory_bytes == pool, "an idle node measures nothing"
     budget.on_turn(1.0, log_writes=1)
@@ -131,12 +131,12 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
         memory_budget, "available_bytes", lambda sharers, freed: 24 * GIB // sharers
     )
     node = NodeConfiguration.from_options({}, **flags)
-    queue = Harness(memory_bytes=node.queue_memory_bytes).plugin
-    cache = MesiPlugin(memory_bytes=node.cache_memory_bytes)
-    cache.memory.measure_durable = int
+    budget = MemoryBudget(node)
+    queue = Harness(budget.allowances, memory_bytes=node.queue_memory_bytes).plugin
+    cache = Memory(node.cache_memory_bytes, allowance=budget.allowances.caches)
     monkeypatch.setattr(memory_budget, "resident_bytes", int)
-    MemoryBudget(node, [queue, cache], str).update(members=3)
-    assert (queue.quotas.memory_bytes, cache.memory.durable_limit) == (queues, caches)
+    budget.update(members=3)
+    assert (queue.quotas.memory_bytes, cache.durable_limit) == (queues, caches)
     assert queue.quotas.resident_bytes == 64 * MIB
 
 
@@ -148,11 +148,11 @@ def test_a_replay_gets_only_memory_that_the_data_leaves():
 
 def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
-    cache = MesiPlugin()
-    budget = MemoryBudget(NodeConfiguration.from_options({}), [Harness().plugin, cache], str)
+    budget, cached = MemoryBudget(NodeConfiguration.from_options({})), [0]
+    budget.allowances.caches.count(lambda: cached[0])
 
     def limit(cached_mib, resident_mib):
-        cache.memory.measure_durable = lambda: cached_mib * MIB
+        cached[0] = cached_mib * MIB
         monkeypatch.setattr(memory_budget, "resident_bytes", lambda: resident_mib * MIB)
         return budget.update(members=1).caches // MIB
 
@@ -165,19 +165,34 @@ def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkey
 def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
     monkeypatch.setattr(memory_budget, "resident_bytes", int)
-    cache, incoming, followed = MesiPlugin(), [0], []
-    cache.memory.measure_durable = int
-    node = NodeConfiguration.from_options({})
-    budget = MemoryBudget(node, [Harness().plugin, cache], str, lambda: incoming[0])
-    budget.follow(lambda shares, _: followed.append(sum(shares) // MIB))
-    pool = budget.update(members=1).queues
-    incoming[0] = 400 * MIB
+    budget = MemoryBudget(NodeConfiguration.from_options({}))
+
+    def shares_mib():
+        return sum(use.limit_bytes for use in budget.buffers.uses().values()) // MIB
+
+    pool, before = budget.update(members=1).queues, shares_mib()
+    budget.allowances.incoming_snapshots.count(lambda: 400 * MIB)
     assert budget.update(members=1).queues == pool - 400 * MIB
-    assert 350 < followed[0] - followed[1] <= 400
+    assert 350 < before - shares_mib() <= 400
+
+
+def test_the_buffered_bytes_are_those_of_all_buffers_and_of_no_stored_data():
+    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    budget.allowances.log_tail.count(lambda: 1)
+    budget.buffers.allowances.unsent_output.count(lambda: 20)
+    budget.buffers.allowances.unsent_output.count(lambda: 300)
+    budget.allowances.queues.count(lambda: 4_000)
+    assert budget.buffered_bytes() == 321
+
+
+def test_the_protocols_get_the_allowance_of_each_share_that_they_name():
+    buffers = Buffers()
+    for name, allowance in buffers.allowances._asdict().items():
+        assert getattr(buffers.of_protocols, name, allowance) is allowance, name
 
 
 def test_an_idle_node_reads_its_limits_less_often_until_it_has_work():
-    budget = MemoryBudget(NodeConfiguration.from_options({}), [], str)
+    budget = MemoryBudget(NodeConfiguration.from_options({}))
     due = [now for now in range(0, 24, 2) if budget.take_update(now, activity=0)]
     assert due == [0, 10, 20]
     assert budget.take_update(24, activity=1)

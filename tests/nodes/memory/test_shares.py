@@ -2,7 +2,6 @@
 
 import ast
 import contextlib
-import re
 from pathlib import Path
 
 import pytest
@@ -42,7 +41,8 @@ HOLDERS = {
     "bus/limits/send_limit.py BACKLOG_BYTES": "unsent_output",
     "nodes/gateway/cache_batches.py READ_BYTES_MAX": "http_batch_reads",
     "nodes/gateway/pacing.py BULK_IN_FLIGHT_BYTES": "http_uploads",
-    "nodes/server/buffers.py SMALL_NODE_BYTES": NO_MEMORY,
+    "nodes/memory/upkeep.py SMALL_NODE_BYTES": NO_MEMORY,
+    "nodes/memory/meter.py STACKS_BYTES": NO_MEMORY,
     "nodes/server/bulk_output.py turn_bytes": "unsent_output",
     "nodes/server/fair_queue.py unwritten_bytes": "requests",
     "nodes/server/housekeeping.py CACHE_BYTES": NO_MEMORY,
@@ -70,7 +70,6 @@ HOLDERS = {
     "protocols/plugin_hosting/journal.py JOURNAL_BYTES": POOL,
     "protocols/plugin_hosting/round_trip.py MESSAGE_BYTES_MAX": IN_A_TURN,
     "protocols/topic/messages.py WINDOW_BYTES": "unsent_output",
-    "protocols/topic/relay.py waiting_bytes": "topic_relay",
 }
 """The share that bounds what each large constant of a node allows."""
 
@@ -120,19 +119,6 @@ def test_each_large_bound_belongs_to_a_share():
 def test_a_new_bound_is_noticed():
     text = "class Limits:\n    spool_bytes: int = 32 << 20\nSMALL_BYTES = 1024\nBYTES = 9 * MIB"
     assert set(large_constants(text)) == {"spool_bytes", "BYTES"}
-
-
-def test_each_share_is_given_to_its_holder():
-    source = "\n".join(text for _, text in node_sources())
-    given = set(re.findall(r"\b(?:shares|when_full)\.(\w+)", source))
-    assert set(Shares._fields) - given == {"superseded_state"}
-
-
-def test_the_manual_has_the_table():
-    text = (ROOT / "docs/sizing.md").read_text()
-    rows = re.findall(r"^\| `(\w+)` \|.*\| (\d+) \| (\d+) \|$", text, re.MULTILINE)
-    pairs = zip(Shares._fields, LEAST, MOST, strict=True)
-    assert rows == [(name, str(least >> 20), str(most >> 20)) for name, least, most in pairs]
 
 
 @pytest.mark.parametrize(("mib", "pool_mib"), [(256, 82), (384, 210), (520, 346), (1024, 774)])

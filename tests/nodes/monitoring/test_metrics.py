@@ -53,7 +53,7 @@ def group(role: str, **more: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def status() -> dict[str, Any]:
-    """As `NodeProcess.status()` gives it: a leader of group 0 that follows in group 1."""
+    """As `StatusReporter.status()` gives it: a leader of group 0 that follows in group 1."""
     counters = counted()
     traffic = {"bytes_in": 1, "bytes_out": 2, "frames_in": 3, "frames_out": 4}
     return {

@@ -10,6 +10,7 @@ from coterie.nodes.engine.engine import Effects
 from coterie.nodes.monitoring.counters import Counters
 from coterie.nodes.server.bulk_output import REFUSED, OutputLimits
 from coterie.nodes.server.sender import Sender
+from coterie.protocols.allowances import Allowance
 from coterie.protocols.common.load import with_values
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import Request
@@ -29,7 +30,7 @@ ENGINE = SimpleNamespace(
 
 
 class Node:
-    def __init__(self, **limits):
+    def __init__(self, waiting_bytes=256 * MIB, **limits):
         self.counters = Counters()
         self.full = set()
         self.sender = Sender(
@@ -39,6 +40,7 @@ class Node:
             float,
             limits=OutputLimits(**limits),
             paced=with_values(builtin()),
+            waiting=Allowance(waiting_bytes),
         )
 
     def send_client(self, receiver, *frames):
@@ -46,7 +48,7 @@ class Node:
 
     send_peer = send_client
 
-    def has_room(self, receiver, size):
+    def can_send(self, receiver, size):
         return receiver not in self.full
 
     def turn(self, **effects):

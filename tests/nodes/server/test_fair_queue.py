@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from coterie.nodes.server.fair_queue import REFUSED, FairQueue, Limits
+from coterie.protocols.allowances import Allowance
 from coterie.protocols.mesi.messages import Read, Set
 from coterie.protocols.plugin import Request
 from coterie.protocols.queue.messages import Put, Row
@@ -15,7 +16,7 @@ MIB = 1 << 20
 class Node:
     """A queue in front of an engine that records the routes of its requests."""
 
-    def __init__(self, **limits):
+    def __init__(self, waiting_bytes=128 * MIB, **limits):
         self.now = 100.0
         self.log = self
         self.uncommitted = 0
@@ -24,7 +25,7 @@ class Node:
         self.holders = 0
         self.sequences = []
         self.refused = []
-        self.queue = FairQueue(Limits(**limits), lambda: self.now)
+        self.queue = FairQueue(Limits(**limits), lambda: self.now, Allowance(waiting_bytes))
 
     bodies = SimpleNamespace(owners={"queue"})
 

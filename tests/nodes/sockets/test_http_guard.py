@@ -14,6 +14,7 @@ import coterie
 from coterie.nodes.gateway import guard, replies, uploads
 from coterie.nodes.gateway.connections import CONNECTIONS_MAX, Listener
 from coterie.nodes.gateway.routing import BODY_BYTES_MAX
+from coterie.protocols.allowances import Allowance
 
 from support.http_client import (
     Reply,
@@ -114,7 +115,7 @@ def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch)
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
             return replies.Reply(b"x" * (64 << 20), 200, {}, reported.set_result)
 
-        listener = Listener(handle, None, asyncio.get_running_loop(), 1)
+        listener = Listener(handle, None, asyncio.get_running_loop(), 1, Allowance())
         listening = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
         with socket.create_connection(listening.sockets[0].getsockname()) as caller:
             caller.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")

@@ -1,6 +1,7 @@
 """The gateway of a small node holds no more than its shares."""
 
 import asyncio
+import json
 import os
 import socket
 import ssl
@@ -9,10 +10,11 @@ from pathlib import Path
 
 import uvloop
 
-from coterie.nodes.gateway import connections, server
+from coterie.nodes.gateway import acceptor, connections, server
 from coterie.nodes.gateway.certificate import Certificate
 from coterie.nodes.gateway.routing import Response
-from coterie.nodes.memory.shares import LEAST
+from coterie.nodes.memory.buffers import Buffers
+from coterie.nodes.memory.shares import LEAST, SMALLEST_NODE_BYTES, Shares
 
 from support.clusters import new_cluster
 from support.fixtures import certificate_files  # noqa: F401
@@ -26,10 +28,12 @@ def run_gateway(test, tls=None):
     """Await `test(gateway, address)` at a gateway that has the least shares, and no cluster."""
 
     async def run():
-        gateway = server.Gateway(server.GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)
+        buffers = Buffers()
+        buffers.share_out(SMALLEST_NODE_BYTES, free=0)
+        options = server.GatewayOptions("n", ["tcp://127.0.0.1:1"])
+        gateway = server.Gateway(options, dict, buffers=buffers)
         with socket.create_server(("127.0.0.1", 0)) as listening:
             await gateway.start(listening, tls)
-            gateway.set_memory(LEAST, 0)
             try:
                 async with asyncio.timeout(60):
                     await test(gateway, listening.getsockname())
@@ -48,7 +52,7 @@ def test_an_upload_without_room_stays_in_its_socket(monkeypatch):
         data_received(self, data)
 
     async def test(gateway, address):
-        async with gateway._uploads._prompt.room(LEAST.http_uploads):
+        async with gateway._uploads._prompt.reserve(LEAST.http_uploads):
             _, writer = await asyncio.open_connection(*address)
             head = f"PUT /cache/c/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MIB}\r\n\r\n"
             writer.write(head.encode() + bytes(MIB))
@@ -95,16 +99,31 @@ def test_a_full_node_keeps_fewer_connections_with_tls(monkeypatch, tls):
         for _, writer in streams:
             writer.transport.abort()
 
-    monkeypatch.setattr(server, "TLS_CONNECTIONS_MIN", 3)
+    monkeypatch.setattr(acceptor, "TLS_CONNECTIONS_MIN", 3)
     run_gateway(test, Certificate(chain, key))
+
+
+def test_a_node_reports_the_limit_and_the_use_of_each_share():
+    with new_cluster(1) as cluster:
+        headers = {"Idempotency-Key": "first"}
+        batch = {"keys": ["k"]}
+        http_request(cluster.http[0], "POST", "/queue/jobs", b"job", headers=headers)
+        http_request(cluster.http[0], "POST", "/api/cache/delete?name=c", batch, headers=headers)
+        buffers = json.loads(http_request(cluster.http[0], "GET", "/metrics").body)["buffers"]
+    assert list(buffers) == list(Shares._fields)
+    assert all(buffers[name]["limit_bytes"] >= least for name, least in LEAST._asdict().items())
+    without_holder = {name for name, use in buffers.items() if use["used_bytes"] is None}
+    assert without_holder == {"superseded_state", "unreserved_requests"}
+    for name in ("log_tail", "idempotency_records", "http_stored_responses"):
+        assert 0 < buffers[name]["used_bytes"] < MIB, name
 
 
 SMALL_SHARE = """
 from coterie.__main__ import cli
 from coterie.nodes.memory.shares import LEAST
-from coterie.nodes.memory import budget as memory_budget
+from coterie.nodes.memory import buffers
 
-memory_budget.shares_of = lambda *_: LEAST._replace(idempotency_records=5_000)
+buffers.shares_of = lambda *_: LEAST._replace(idempotency_records=5_000)
 cli()
 """
 

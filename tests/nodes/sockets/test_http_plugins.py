@@ -12,6 +12,7 @@ from coterie.nodes.gateway.cluster import Cluster
 from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.plugins import PluginRoutes
 from coterie.nodes.gateway.routing import Request
+from coterie.protocols.allowances import Allowance
 
 from support.clusters import new_cluster
 from support.examples import imported, install
@@ -136,7 +137,7 @@ def test_an_idempotency_key_repeats_the_response_to_the_same_request(user):
 def test_a_result_that_no_caller_received_is_undone(node, user):
     async def pop_twice(plugins):
         cluster = Cluster(node.endpoints, "test", user.key, plugins=plugins)
-        routes = PluginRoutes(cluster, IdempotencyCache(), plugins)
+        routes = PluginRoutes(cluster, IdempotencyCache(Allowance()), plugins)
         target, body = paths.Target("plugin", "sortedset"), b'{"name": "u"}'
         try:
             for written in (False, True):
@@ -154,7 +155,7 @@ def test_a_result_that_no_caller_received_is_undone(node, user):
 def test_a_recorded_result_is_kept_for_a_repeat_by_the_same_user(node, user):
     async def pop(caller, plugins):
         cluster = Cluster(node.endpoints, "test", caller.key, plugins=plugins)
-        routes = PluginRoutes(cluster, IdempotencyCache(), plugins)
+        routes = PluginRoutes(cluster, IdempotencyCache(Allowance()), plugins)
         target, key = paths.Target("plugin", "sortedset"), {"Idempotency-Key": "k"}
         try:
             response = await routes.call(Request("POST", target, key, b'{"name": "r"}', "Pop"))

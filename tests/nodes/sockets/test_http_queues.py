@@ -12,6 +12,7 @@ from coterie.nodes.gateway.cluster import Cluster
 from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request
+from coterie.protocols.allowances import Allowance
 
 from support.fixtures import module_client, path_name  # noqa: F401
 from support.http_client import Reply, http_request
@@ -40,7 +41,7 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
 
     async def test() -> None:
         gateway = Cluster(cluster.endpoints, "test")
-        queues = QueueRoutes(gateway, IdempotencyCache())
+        queues = QueueRoutes(gateway, IdempotencyCache(Allowance()))
         await gateway.queue(name).stats()  # so that it knows whom to ask
         before = asyncio.ensure_future(queues.ack(requested))
         for _ in range(100):  # it has left, and is hardly answered yet

@@ -9,6 +9,7 @@ import uvloop
 
 from coterie.nodes.gateway import connections, replies
 from coterie.nodes.gateway.certificate import Certificate
+from coterie.protocols.allowances import Allowance
 
 from support.fixtures import certificate_files  # noqa: F401
 
@@ -27,8 +28,7 @@ def test_the_oldest_unread_response_is_dropped_at_a_limit(limit, unsent_max, sec
 
     async def run():
         loop = asyncio.get_running_loop()
-        listener = connections.Listener(respond, None, loop, limit)
-        listener.unsent_max = unsent_max
+        listener = connections.Listener(respond, None, loop, limit, Allowance(unsent_max))
         async with await loop.create_server(listener, "127.0.0.1", 0, ssl=serving) as server:
             streams = []
             for _ in range(2):
@@ -58,7 +58,7 @@ def test_small_pipelined_responses_wait_for_their_reader(monkeypatch):
         async def respond(request):
             return replies.Reply(bytes(SIZE // count), 200, {}, written.put_nowait)
 
-        listener = connections.Listener(respond, None, loop, 1)
+        listener = connections.Listener(respond, None, loop, 1, Allowance())
         async with await loop.create_server(listener, "127.0.0.1", 0) as server:
             _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
             writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n" * count)
@@ -77,16 +77,15 @@ def test_a_further_large_response_has_no_room_until_the_first_caller_counts_as_s
 
     async def run():
         loop = asyncio.get_running_loop()
-        listener = connections.Listener(respond, None, loop, 10)
-        listener.unsent_max = SIZE
+        listener = connections.Listener(respond, None, loop, 10, Allowance(SIZE))
         async with await loop.create_server(listener, "127.0.0.1", 0) as server:
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
             writer.write(b"GET / HTTP/1.0\r\n\r\n")
             await reader.readuntil(b"\r\n\r\n")
             monkeypatch.setattr(connections, "STALLED_S", 3_600)
-            assert not listener.make_room(SIZE) and not listener.evicted
+            assert not listener.admits_response(SIZE) and not listener.evicted
             monkeypatch.setattr(connections, "STALLED_S", 0)
-            assert listener.make_room(SIZE) and listener.evicted == 1
+            assert listener.admits_response(SIZE) and listener.evicted == 1
             writer.close()
 
     uvloop.run(run())

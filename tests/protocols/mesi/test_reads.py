@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.allowances import Allowances
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.eviction import Lease, Line
@@ -148,7 +149,8 @@ class HomeNode(Port):
         harness.read("a")
         harness.run()
         self.now = harness.clock
-        self.plugin = MesiPlugin(external=external)
+        self.allowances = Allowances()
+        self.plugin = MesiPlugin(external=external, allowances=self.allowances)
         self.plugin.start(self)
         self.plugin.homes[1] = harness.home
 
@@ -256,7 +258,7 @@ def test_a_home_copies_no_more_values_than_it_sends(queries):
 
 def test_a_turn_copies_no_more_values_than_the_nodes_share():
     node = HomeNode(bytes(MIB))
-    node.plugin.set_memory(lines_bytes=MIB, read_bytes=2 * MIB)
+    node.allowances.waiting_output.set_limit(2 * MIB)
     results = [node.request(GET) for _ in range(4)]
     assert [type(result) for result in results] == [Entry, Entry, Failure, Failure]
     node.plugin.flush()

@@ -350,12 +350,13 @@ def test_a_base_is_read_in_the_version_that_wrote_it():
 def test_an_outline_stays_within_its_share(share_bytes):
     cluster = Engines(code(), nodes=("n0",))
     if share_bytes:
-        cluster.engines["n0"].hosted.outline_share_bytes = share_bytes
+        cluster.allowances["n0"].plugin_outlines.set_limit(share_bytes)
     for _ in range(200):
         sell(cluster, 1, turns=4)
     outline_bytes = cluster.guest("n0").data.outline_bytes()
     assert (outline_bytes < 2_000) is bool(share_bytes)
     assert outline_bytes < 200 * 40
+    assert cluster.allowances["n0"].plugin_outlines.used() >= outline_bytes
 
 
 def test_a_snapshot_that_raises_is_taken_again_at_once_with_the_journal():

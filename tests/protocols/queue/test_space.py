@@ -92,7 +92,8 @@ def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
 @pytest.mark.slow
 def test_a_limit_from_the_pool_has_a_small_overdraft():
     env = Leader(memory_bytes=128 * KIB)
-    env.plugin.quotas.set_memory(128 * KIB, overdraft_max=8 * KIB)
+    env.allowances.queues.set_limit(128 * KIB)
+    env.allowances.queue_overdraft.set_limit(8 * KIB)
     env.fill(**LATER)
     for number in range(30):
         env.declare(f"s{number}")

@@ -48,7 +48,7 @@ def test_a_silent_follower_pins_nothing_and_catches_up_from_disk(cluster):
 
 
 def test_a_follower_that_lags_pins_no_more_than_the_share(cluster):
-    cluster.nodes["n1"].set_memory(12 * ENTRY_BYTES, 1 << 30)
+    cluster.allowances["n1"].log_tail.set_limit(12 * ENTRY_BYTES)
     cut_off_n3(cluster)
     write(cluster, 10)
     assert 6 <= entries_in_memory(cluster) <= 12
@@ -56,7 +56,7 @@ def test_a_follower_that_lags_pins_no_more_than_the_share(cluster):
 
 def test_large_requests_wait_while_the_leaders_disk_is_behind(cluster):
     raft = cluster.nodes["n1"]
-    raft.set_memory(12 * ENTRY_BYTES, 1 << 30)
+    cluster.allowances["n1"].log_tail.set_limit(12 * ENTRY_BYTES)
     cluster.stalled.add("n1")
     write(cluster, 2)
     assert raft.uncommitted_bytes(1) == 0
@@ -69,7 +69,7 @@ def test_large_requests_wait_while_the_leaders_disk_is_behind(cluster):
 
 def test_large_requests_wait_while_snapshots_are_behind(cluster):
     raft = cluster.nodes["n1"]
-    raft.snapshots.replay_budget.spare_memory_bytes = 0
+    cluster.allowances["n1"].spare_replay.set_limit(0)
     work = cluster.work
     cluster.work = lambda name, **more: 0 if name == "n1" else work(name, **more)
     write(cluster, 2)

@@ -23,7 +23,7 @@ def entries_until_a_snapshot(snapshot_bytes, records, spare_memory_bytes):
         group.growth.on_saving()
         group.growth.saved_records = records // GROUPS
     snapshots = cluster.nodes["n1"].snapshots
-    snapshots.replay_budget.spare_memory_bytes = spare_memory_bytes
+    cluster.allowances["n1"].spare_replay.set_limit(spare_memory_bytes)
     for count in range(1, 100):
         cluster.propose("n1", "x" * ENTRY_BYTES, token=object(), group=BUSY)
         cluster.settle()
@@ -60,7 +60,7 @@ def snapshots_under_a_steady_load(writes_per_entry, write_bytes, least_bytes=40_
     cluster.set_deadline("n1", cluster.time, 0)
     cluster.advance(0.01)
     node = cluster.nodes["n1"]
-    node.snapshots.replay_budget.least_bytes = least_bytes
+    cluster.allowances["n1"].least_replay.set_limit(least_bytes)
     applied_bytes = node.snapshots.turn.applied_bytes
     while node.snapshots.turn.applied_bytes < applied_bytes + 250_000:
         cluster.propose("n1", *["x" * write_bytes] * writes_per_entry, token=object())

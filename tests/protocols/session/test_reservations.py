@@ -4,15 +4,14 @@ import random
 
 import pytest
 
+from coterie.protocols.allowances import Allowance, Allowances
 from coterie.protocols.session.messages import RESERVATION_S, ReserveRoom, RoomNotification
-from coterie.protocols.session.reservations import MODEST_BYTES, Reservations
+from coterie.protocols.session.reservations import MODEST_BYTES, REQUEST_COPIES, Reservations
 
 
 @pytest.fixture
 def room():
-    room = Reservations()
-    room.room_bytes = 1_000
-    return room
+    return Reservations(Allowances(requests=Allowance(1_000 * REQUEST_COPIES)))
 
 
 def test_clients_get_room_in_the_order_in_which_they_asked(room):
@@ -65,7 +64,7 @@ def test_grants_stay_within_the_room(room, seed):
         )
         list(room.advance(now))
         room.check()
-        assert room.reserved_bytes <= room.room_bytes + 400, "an idle line may take one more"
+        assert room.reserved_bytes <= room.credit_bytes + 400, "an idle line may take one more"
 
 
 def test_slow_clients_hold_up_no_other(room):

@@ -15,6 +15,7 @@ from coterie.clients.core.topics.records import (
     UnsubscribeRequest,
 )
 from coterie.clients.errors import Indeterminate, Unavailable
+from coterie.protocols.allowances import Allowance, Allowances
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.plugin import Cancel, Failure, Request
 from coterie.protocols.topic import feeds
@@ -48,7 +49,7 @@ class Leader(FakePort):
         self.reads = 0
         self.notifications = []
         self.responses = []
-        self.plugin = TopicPlugin()
+        self.plugin = TopicPlugin(Allowances(topic_relay=Allowance(256 << 20)))
         self.plugin.limits = RelayLimits(**limits)
         self.plugin.start(self)
         self.plugin.on_leader(GROUP, self.node, term)
@@ -493,12 +494,12 @@ def test_a_feed_that_ends_during_a_relay_gets_no_more(leader):
 def test_a_large_publish_waits_for_the_sockets_between_its_subscribers(leader, writer):
     for number in range(3, 8):
         Client(number, leader).subscribe()
-    leader.plugin.has_room = lambda: len(leader.notifications) < 2
+    leader.plugin.can_send = lambda: len(leader.notifications) < 2
     writer.request(PublishRequest(topic="t", body=bytes(5_000)))
     leader.send(writer.client, writer.next_call().operation)
     leader.plugin.flush()
     assert len(leader.notifications) == 2 and not leader.responses
     assert leader.plugin.deadline() > leader.now(), "it does not spin"
-    leader.plugin.has_room = lambda: True
+    leader.plugin.can_send = lambda: True
     leader.plugin.flush()
     assert len(leader.notifications) == 5 and leader.responses

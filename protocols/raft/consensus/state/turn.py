@@ -116,6 +116,10 @@ class Turn(Generic[G]):
     def on_applied(self, size: int) -> None:
         self.applied_bytes += size
 
+    def inflight_bytes(self) -> int:
+        """The size of the entries in flight to all nodes."""
+        return sum([to_node.bytes for to_node in self._inflight.values()])
+
     def inflight(self, node: NodeId) -> BytesInFlight:
         found = self._inflight.get(node)
         if found is None:

@@ -8,6 +8,7 @@ from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
 from coterie.clients.core.records import SENT
 from coterie.clients.errors import Unavailable
+from coterie.protocols.allowances import Allowances
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Set, Written
 from coterie.protocols.plugin import Failure, Operation, Query
@@ -29,9 +30,9 @@ class SmallNodes(PartitionedCluster):
 
     def __init__(self, unreserved_bytes=16 << 10):
         super().__init__()
-        self.rooms = {endpoint: Reservations() for endpoint in ENDPOINTS}
+        self.rooms = {endpoint: Reservations(Allowances()) for endpoint in ENDPOINTS}
         for room in self.rooms.values():
-            room.room_bytes, room.unreserved_bytes = 2 * LARGE + 1_000, unreserved_bytes
+            room.credit_bytes, room.unreserved_bytes = 2 * LARGE + 1_000, unreserved_bytes
         self.clients, self.held, self.asked = {}, {}, 0
         self.now = 0.0
         self.refusal = None

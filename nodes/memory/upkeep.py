@@ -1,0 +1,40 @@
+"""Keeps a running node's budget in step with its machine."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from ..system import map_large_blocks, monotonic_s
+from .budget import MemoryBudget
+from .watch import MemoryWatch
+
+SMALL_NODE_BYTES = 768 << 20
+"""Below this, the holes that large requests leave in the heap would take too much."""
+
+
+class MemoryUpkeep:
+    """`activity` counts the node's requests and writes, and `members` the cluster's nodes."""
+
+    def __init__(
+        self,
+        node: str,
+        budget: MemoryBudget,
+        activity: Callable[[], int],
+        members: Callable[[], int],
+    ) -> None:
+        self.budget = budget
+        self.watch = MemoryWatch(node)
+        self._activity = activity
+        self._members = members
+
+    def on_period(self) -> None:
+        """Call it once the engine has started, and then every few seconds."""
+        budget = self.budget
+        if not budget.take_update(monotonic_s(), self._activity()):
+            return
+        with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
+            budget.update(self._members())
+            if budget.available < SMALL_NODE_BYTES:
+                map_large_blocks()
+            self.watch.check(budget.available)

@@ -1,0 +1,55 @@
+"""Loads the HTTP gateway while the node already runs."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from importlib import import_module
+
+from ..descriptors import with_descriptors
+from ..memory.buffers import Buffers
+from .loading import LoadedNode
+from .network import Network
+from .status import StatusReporter
+
+
+async def serve_http(
+    node: LoadedNode,
+    network: Network,
+    reporter: StatusReporter,
+    buffers: Buffers,
+    stopped: asyncio.Future[int],
+) -> int:
+    """Serve HTTP, if the node has a port for it, until the node stops. Return its exit code."""
+    if network.http is not None and node.configuration.parent_pipe is not None:
+        # A node of a local cluster waits, because the gateway's imports are over a third of its
+        # start-up. Others load it at once: their package may be upgraded on disk while they run.
+        await _await_connection(network.http, stopped)
+    if network.http is None or stopped.done():
+        return await stopped
+    # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
+    gateway = await asyncio.to_thread(
+        with_descriptors, import_module, "..gateway.server", __package__
+    )
+    serving = gateway.serve(
+        node.configuration,
+        network.sockets.clients_endpoint,
+        network.http,
+        reporter.status,
+        stopped,
+        network.access,
+        node.engine,
+        node.plugins,
+        health_status=reporter.health_status,
+        refresh_status=network.census.refresh,
+        buffers=buffers,
+    )
+    return int(await serving)
+
+
+async def _await_connection(listening: socket.socket, stopped: asyncio.Future[int]) -> None:
+    loop, wake = asyncio.get_running_loop(), asyncio.Event()
+    stopped.add_done_callback(lambda _: wake.set())
+    loop.add_reader(listening.fileno(), wake.set)
+    await wake.wait()
+    loop.remove_reader(listening.fileno())
