@@ -309,6 +309,17 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
     return Reason(Cause.QUEUE_LIMIT if is_for_queues else Cause.LIMIT, "; ".join(parts), use.step)
 
 
+def withheld_messages(count: int, queue: str | None) -> Reason:
+    """`queue` holds back the most, of those that the user may read."""
+    most = f"; queue {queue!r} holds back the most" if queue else ""
+    return Reason(
+        Cause.QUEUE_LIMIT,
+        f"for lack of memory, queues hold back {count} ready messages{most}",
+        "give the nodes more memory and raise --queue-memory-bytes if it is set, or see"
+        " 'coterie queue why' for the leases, retries or dead letters that must end first",
+    )
+
+
 def short_key_window(groups: list[int], window_s: float) -> Reason:
     return Reason(
         Cause.IDEMPOTENCY,

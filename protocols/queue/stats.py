@@ -20,7 +20,7 @@ STEP = 200
 
 SUMS = (
     "ready", "delayed", "leased", "dead", "put", "delivered", "redelivered", "acked", "dropped",
-    "expired", "duplicates", "consumers", "held", "running", "retrying", "failed",
+    "expired", "duplicates", "consumers", "held", "running", "retrying", "failed", "withheld",
 )  # fmt: skip
 """Fields summed over all queues."""
 
@@ -34,6 +34,7 @@ RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
     attrgetter("failing"),
     lambda stats: (stats.recently_expired or 0) + (stats.recently_dropped or 0),
     lambda stats: bool(stats.full),
+    attrgetter("withheld"),
     attrgetter("dead"),
     attrgetter("bytes"),
     attrgetter("put"),

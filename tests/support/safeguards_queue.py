@@ -147,4 +147,4 @@ def dead_letters_leave_room_to_other_queues(patch: Patch) -> None:
 @safeguard(test=f"{_FULL}::test_a_failing_backlog_waits_on_disk_until_they_are_purged")
 def a_failing_backlog_stays_on_disk(patch: Patch) -> None:
     """A backlog turns into dead letters until the node has no memory left."""
-    patch.setattr(Quotas, "holds_back", lambda *_: False)
+    patch.setattr(Quotas, "ration", lambda *_: None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ....protocols.limits.catalog import QUEUE_DISK, WARNING_SHARE, Use
-from ...monitoring.reasons import Reason, near_limit
+from ...monitoring.reasons import Reason, near_limit, withheld_messages
 from ..report import Report
 
 
@@ -24,3 +24,12 @@ def warnings(
         near_limit(list(uses), shown(max(uses.values(), key=lambda use: use.ratio)))
         for uses in high.values()
     ]
+
+
+def held_back_queues(reports: Mapping[str, Report]) -> list[Reason]:
+    """A warning if any queue holds back its messages for lack of memory."""
+    led = [report.queue for report in reports.values()]
+    if not (count := sum(one.withheld for one in led)):
+        return []
+    listed = {name: q.withheld for one in led for name, q in one.queues.items() if q.withheld}
+    return [withheld_messages(count, max(listed, key=listed.__getitem__, default=None))]

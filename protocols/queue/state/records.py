@@ -39,6 +39,9 @@ BULK_MIN = 8
 LEASE_BYTES = 256 * 1024
 """A `Lease` stops once it has leased this many bytes."""
 
+QUEUE_BYTES = 4 << 10
+"""A queue with one plain message takes less memory than this."""
+
 MESSAGE_BYTES, RECORD_BYTES = 300, 240
 """Measured memory overhead of a row that was put alone, and the extra for a `Record`."""
 

@@ -42,6 +42,8 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("paused", "warn", OLD | {"paused": True}),
         ("full", "bad", BUSY | {"full": "queue_disk_bytes"}),
         ("unreadable", "bad", WAITING | OLD | {"held": 9, "unreadable": 9}),
+        ("held back", "bad", WAITING | OLD | {"held": 9, "withheld": 9, "full": "memory"}),
+        ("full", "bad", BUSY | {"full": "memory"}),
         ("expiring", "warn", WAITING | {"recently_expired": 197}),
         ("expiring", "warn", BUSY | {"recently_expired": 1, "ready": 5}),
         ("dropping", "warn", {"recently_dropped": 1}),

@@ -10,7 +10,6 @@ from coterie.protocols.errors import Code
 from coterie.protocols.limits.space import REPORT_TTL_S, SURVEY_S
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import quotas
-from coterie.protocols.queue.delivery import dispatcher
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
     NACK,
@@ -26,7 +25,8 @@ from coterie.protocols.queue.messages import (
     Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY
+from coterie.protocols.queue.plugin import SCAN_S
+from coterie.protocols.queue.quotas import DISK, MEMORY, Ration
 
 from support.backlog_leader import BODIES, KIB, Leader
 from support.control_group import code
@@ -208,7 +208,7 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
 def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
     monkeypatch: pytest.MonkeyPatch, last: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(quotas, "RETRYING_MAX", 10)
+    monkeypatch.setattr(quotas, "RATION_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     env.put(b"y", **last)
@@ -221,6 +221,7 @@ def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
         delivered.extend(fresh)
         if rows := tuple(Settlement(one.id, one.token, NACK, 60 * SECOND) for one in fresh):
             env.request(Settle("q", rows))
+            env.wait(2 * SCAN_S)
         return len(fresh)
 
     delivered: list[Delivery] = []
@@ -247,13 +248,13 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_even_behind_its_backlo
         env.wait(31)
     env.wait(31)
     env.notifications()
-    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    monkeypatch.setattr(env.plugin._dispatchers[1], "_ration", lambda _: Ration(10, no_fresh=True))
     come(env, 3, client=9)
     assert env.received() == [b"poison"]
 
 
 def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "RETRYING_MAX", 10)
+    monkeypatch.setattr(quotas, "RATION_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     queue = env.table.queues["q"]
@@ -282,7 +283,7 @@ def test_a_second_consumer_gets_no_backlog_in_place_of_a_suspect(
     env.wait(31)
     env.put(b"backlog")
     env.notifications()
-    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    monkeypatch.setattr(env.plugin._dispatchers[1], "_ration", lambda _: Ration(10, no_fresh=True))
     for consumer in (3, 4):
         env.send(update_credit(consumer))
         env.turn(commit=False)
@@ -303,7 +304,7 @@ def test_a_second_client_gets_no_backlog_in_place_of_a_redelivery(
     env.wait(31)
     env.put(b"backlog")
     env.notifications()
-    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    monkeypatch.setattr(env.plugin._dispatchers[1], "_ration", lambda _: Ration(10, no_fresh=True))
     if with_put:
         env.send(put(b"new"))
     for client in (103, 104):

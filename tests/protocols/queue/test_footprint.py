@@ -17,6 +17,7 @@ from coterie.protocols.queue.messages import (
     Settlement,
     SomeSettings,
 )
+from coterie.protocols.queue.state.records import QUEUE_BYTES
 from coterie.protocols.queue.state.store import UNUSED
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.queue.trimming import IDLE_S
@@ -25,7 +26,6 @@ from support.control_group import restore
 from support.queue_leader import Harness, put, update_credit
 from support.queue_partition import SECOND
 
-QUEUE_BYTES_MAX = 4096
 BODY = b"x" * 100
 DECLARATION = Declaration(SomeSettings(max_deliveries=5), SomeSettings(visibility_us=10 * SECOND))
 
@@ -91,7 +91,7 @@ def test_a_queue_with_one_message_is_small_on_its_leader(monkeypatch, traced):
     env.declare()
     env.each(lambda name: put(BODY, name=name))
     assert [queue.store.ready for queue in env.table.queues.values()] == [1] * env.count
-    assert env.bytes_per_queue() < QUEUE_BYTES_MAX
+    assert env.bytes_per_queue() < QUEUE_BYTES <= 4096
 
 
 def test_a_restored_queue_with_one_message_is_small(monkeypatch, request):
@@ -101,7 +101,7 @@ def test_a_restored_queue_with_one_message_is_small(monkeypatch, request):
     chunks = list(env.table.snapshot())
     request.getfixturevalue("traced")
     restore(restored, chunks)
-    assert env.bytes_per_queue() < QUEUE_BYTES_MAX
+    assert env.bytes_per_queue() < QUEUE_BYTES <= 4096
     assert list(restored.snapshot()) == chunks
 
 
@@ -120,7 +120,7 @@ def test_a_queue_that_has_used_every_container_is_small_again(monkeypatch, trace
     env.idle(seconds=700)  # until the dedup ids have expired
     assert [queue.acked for queue in env.table.queues.values()] == [2] * env.count
     assert not env.table.shared.bytes
-    assert env.bytes_per_queue() < QUEUE_BYTES_MAX
+    assert env.bytes_per_queue() < QUEUE_BYTES <= 4096
 
 
 def test_only_an_idle_queue_is_trimmed_and_then_costs_no_turn(monkeypatch):

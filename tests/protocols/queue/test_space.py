@@ -64,7 +64,7 @@ def test_dedup_ids_do_not_use_up_an_allowance():
         assert env.put(b"order", name="short", dedup_id=str(number)).ids
         assert consume(env, 1, queue="short") == [b"order"]
         env.wait(SURVEY_S)
-    assert env.plugin.quotas.is_out_of_memory()
+    assert env.plugin.quotas.used()[MEMORY] > 128 * KIB
 
 
 def test_other_workers_do_not_use_up_an_allowance():

@@ -1,0 +1,270 @@
+"""Puts, leases and statistics while a replica has measured that it is short of memory."""
+
+import pytest
+
+from coterie.clients.queues.diagnosis import diagnose
+from coterie.nodes.admin.diagnosis.limits import held_back_queues
+from coterie.nodes.admin.report import decode
+from coterie.nodes.engine.memory_gate import memory_failures
+from coterie.protocols.errors import Code
+from coterie.protocols.limits.space import SURVEY_S
+from coterie.protocols.plugin import MemoryShortage, Request
+from coterie.protocols.queue import quotas
+from coterie.protocols.queue.delivery.dispatcher import RECHECK_S
+from coterie.protocols.queue.messages import (
+    ACK,
+    NACK,
+    REJECTED,
+    ROOM,
+    ConditionStatus,
+    Declaration,
+    Declare,
+    DeclareSettings,
+    GetStats,
+    Offered,
+    Purge,
+    QueueSettings,
+    Settle,
+    Settlement,
+    Take,
+    WatchCondition,
+    WatchQueues,
+)
+from coterie.protocols.queue.state.records import QUEUE_BYTES
+
+from support.backlog_leader import KIB, Leader
+from support.queue_leader import come, put, update_credit
+from support.queue_partition import SECOND
+
+FEW_QUEUES, RATION = 8, 10
+ALLOWANCE = FEW_QUEUES * QUEUE_BYTES
+SHORT = MemoryShortage("node2", is_exhausted=False, has_lasted=True, allowance=ALLOWANCE)
+EXHAUSTED = MemoryShortage("node2", is_exhausted=True, has_lasted=True, allowance=ALLOWANCE)
+LATER = {"delay_us": 900 * SECOND}
+KEY = (b"k" * 16, 1)
+
+
+class Node(Leader):
+    def __init__(self, memory_bytes=4096 * KIB):
+        super().__init__(memory_bytes=memory_bytes)
+        self.shortage = None
+        self.port.memory_shortage = lambda group: self.shortage
+
+    def admits(self, operation, key=None):
+        """Whether the engine would pass it to the plugin."""
+        request = Request("queue", 99, 0, 1, 0, 0, [1], [operation])
+        request.keys = key and {1: key}
+        refused = memory_failures(request, self.plugin, self.group.replica, self.shortage)
+        assert all(failure.code is Code.FULL for failure in refused.values())
+        return not refused
+
+    def has_room(self, name, total):
+        return self.request(WatchCondition(name, ROOM, 1, total)) == [ConditionStatus(True)]
+
+    def leases(self, name="q"):
+        return list(self.table.queues[name].store.leased.values())
+
+    def ask(self, name="q", count=100):
+        """Give a new consumer credit for a moment, and return the number of new leases."""
+        before, consumer = len(self.leases(name)), self.sequence
+        come(self, consumer, queue=name, credit=count, waiting=count)
+        self.finish_reads()
+        come(self, consumer, queue=name, credit=0, waiting=0)
+        return len(self.leases(name)) - before
+
+    def settle(self, verb, name="q", count=None, **fields):
+        rows = [Settlement(one.id, one.token, verb, **fields) for one in self.leases(name)]
+        self.request(Settle(name, tuple(rows[:count])))
+        self.rest()
+
+    def stats(self):
+        return self.request(GetStats("q", exact=True))[0].queues[0]
+
+
+@pytest.fixture
+def env(monkeypatch):
+    monkeypatch.setattr(quotas, "RATION_MAX", RATION)
+    return Node()
+
+
+# Puts and new queues
+
+
+@pytest.mark.parametrize(
+    "declare",
+    [
+        lambda name: Declare(name, QueueSettings()),
+        lambda name: DeclareSettings(name, Declaration()),
+    ],
+)
+def test_an_exhausted_node_lets_a_worker_declare_only_a_queue_that_exists(env, declare):
+    env.shortage = EXHAUSTED
+    assert env.admits(declare("q"))
+    assert not env.admits(declare("new"))
+    assert not env.admits(put(b"x"))
+    assert env.admits(put(b"x", name="new")), "its client must learn that the queue is missing"
+
+
+def test_the_repeat_of_a_keyed_put_passes_in_flight_and_afterwards(env):
+    env.port.request([put(b"x")], first=900, keys={900: KEY})
+    env.shortage = EXHAUSTED
+    assert env.admits(put(b"x"), KEY)
+    env.rest()
+    assert env.admits(put(b"x"), KEY)
+    assert not env.admits(put(b"x"), (b"o" * 16, 1))
+
+
+def test_a_program_with_many_small_queues_leaves_the_reserve_to_others(env):
+    for number in range(FEW_QUEUES + 1):
+        env.declare(f"tenant.{number}")
+    env.shortage = SHORT
+    assert not env.admits(Declare("tenant.new", QueueSettings()))
+    assert not env.admits(put(b"x", name="tenant.1"))
+    assert env.admits(Declare("mail.new", QueueSettings()))
+    assert env.admits(put(b"x", **LATER))
+
+
+def test_the_queues_of_a_prefix_share_one_allowance(env):
+    names = [f"shop.{number}" for number in range(4)]
+    for name in names:
+        env.declare(name)
+    env.shortage = SHORT
+    for name in names:
+        while env.admits(one := put(b"x" * 100, name=name, **LATER)):
+            env.request(one)
+    assert 0 < env.table.shared.bytes + len(names) * QUEUE_BYTES <= ALLOWANCE
+    assert all(env.table.queues[name].store.delayed for name in names)
+
+
+def test_a_long_queue_takes_only_plain_messages_and_only_while_their_room_lasts():
+    env = Node(memory_bytes=128 * KIB)
+    env.put(*[b"x"] * 300)
+    env.shortage = MemoryShortage("node2", False, has_lasted=True, allowance=QUEUE_BYTES)
+    assert not env.admits(put(b"x", **LATER))
+    assert env.admits(put(b"x"))
+    env.shortage = None
+    while env.table.queues["q"].store.fresh.index_bytes() < 16 * KIB:
+        assert env.put(*[b"x"] * 100).ids
+    env.wait(SURVEY_S)
+    env.shortage = MemoryShortage("node2", False, has_lasted=True, allowance=QUEUE_BYTES)
+    assert not env.admits(put(b"x"))
+
+
+@pytest.mark.parametrize(
+    ("shortage", "options", "total"),
+    [(SHORT, LATER, 1), (SHORT, LATER, ALLOWANCE), (EXHAUSTED, LATER, 1), (EXHAUSTED, {}, 1)],
+)
+def test_a_waiting_producer_hears_of_room_only_if_its_put_would_pass(env, shortage, options, total):
+    env.shortage = shortage
+    passes = env.admits(put(b"x" * total, **options))
+    assert env.has_room("q", total) == passes
+    assert env.stats().full == ("" if passes else "memory")
+    env.wait(0.5)
+    assert not env.notifications()
+    env.shortage = None
+    assert env.has_room("q", total)
+
+
+# Leases
+
+
+@pytest.mark.parametrize("options", [{}, {"ttl_us": 900 * SECOND}])
+def test_a_queue_with_many_leases_goes_on_with_each_ack(env, options):
+    env.put(*[b"x"] * 50, **options)
+    env.shortage = SHORT
+    assert [env.ask(), env.ask()] == [RATION, 0]
+    assert (env.stats().held, env.stats().withheld) == (40, 40)
+    env.settle(ACK, count=3)
+    assert env.stats().held == 0
+    assert env.ask() == 3
+
+
+def test_the_queues_own_limit_bounds_leases_too(env):
+    env.put(*[b"x"] * 50)
+    env.plugin.quotas.memory_bytes = env.table.shared.memory - 1
+    env.plugin.quotas.spills = False
+    env.wait(SURVEY_S)
+    assert [env.ask(), env.ask()] == [RATION, 0]
+
+
+def test_leases_in_flight_count(env):
+    env.put(*[b"x"] * 50)
+    env.stats()  # A read makes the new leader ready.
+    env.shortage = SHORT
+    for consumer in (1, 2, 3):
+        env.send(update_credit(consumer, credit=8, waiting=8))
+        env.turn(commit=False)
+    env.rest()
+    assert len(env.leases()) == RATION
+
+
+def test_a_take_cannot_evade_the_ration(env):
+    env.put(b"a", b"b")
+    env.stats()
+    assert env.request(Take("q", 1, 1))[0].count == 1
+    env.shortage = SHORT
+    assert env.request(Take("q", 2, 1))[0].count == 0
+
+
+@pytest.mark.parametrize(("queues", "each"), [(5, 2), (2 * RATION, 1)])
+def test_the_queues_of_an_exhausted_node_share_one_ration(env, queues, each):
+    names = list(env.table.queues)
+    names += [f"tenant.{number}" for number in range(queues - len(names))]
+    for name in names:
+        env.declare(name)
+        env.put(*[b"x"] * 5, name=name)
+    env.shortage = EXHAUSTED
+    assert [env.ask(name) for name in names] == [each] * queues
+    while env.leases():
+        env.settle(ACK)
+        env.ask()
+    assert env.stats().acked == 5
+
+
+def test_dead_letters_hold_a_backlog_back_on_an_exhausted_node(env):
+    env.put(*[b"x"] * 201)
+    env.ask(count=200)
+    env.settle(REJECTED)
+    env.shortage = MemoryShortage("node2", is_exhausted=True, has_lasted=True, allowance=KIB)
+    assert env.ask() == 0
+    assert "queue purge --dead" in diagnose(env.stats()).next_step
+    env.request(Purge("q", dead=True))
+    assert env.ask() == 1
+
+
+@pytest.fixture
+def failing(env):
+    """Holds back 40 messages, because too many others wait for a retry."""
+    env.put(*[b"x"] * 50)
+    env.shortage = SHORT
+    env.ask()
+    env.settle(NACK, argument_us=60 * SECOND)
+    env.notifications()
+    env.port.responses.clear()
+    return env
+
+
+def test_held_back_messages_are_reported_with_a_step_that_works(failing):
+    assert failing.ask() == 0
+    stats = failing.stats()
+    assert (stats.ready, stats.held, stats.withheld) == (40, 40, 40)
+    found = diagnose(stats)
+    assert found.state == "held back" and "group" not in found.sentence
+    assert "until the retries are due" in found.next_step
+    (reason,) = held_back_queues({"node1": decode({"queue": failing.plugin.status()})})
+    assert "hold back 40 ready messages; queue 'q'" in reason.message
+    failing.wait(61)
+    assert failing.ask() == RATION
+    failing.settle(ACK)
+    assert failing.stats().held == 0
+    assert not held_back_queues({"node1": decode({"queue": failing.plugin.status()})})
+
+
+def test_a_watcher_gets_an_offer_once_the_shortage_has_ended(failing):
+    assert failing.request(WatchQueues(1, (("q", 0),)))[0].rows == ()
+    failing.wait(RECHECK_S)
+    assert not failing.notifications()
+    failing.shortage = None
+    failing.wait(RECHECK_S)
+    assert [type(one) for _, one in failing.notifications()] == [Offered]
+    assert not failing.plugin._dispatchers[1].held_back
