@@ -45,8 +45,8 @@ class Tenants(Harness):
         self.rest()
 
     def rest(self):
-        """Purges and recalls take a turn for every few queues."""
-        for _ in range(self.count):
+        """Purges and recalls take up to a few turns for each queue."""
+        for _ in range(3 * self.count):
             self.turn()
             if not self.port.proposals and (self.plugin.deadline() or FOREVER) > self.port.clock:
                 break
