@@ -75,4 +75,5 @@ def test_nodes_report_every_declared_field():
             reported.update(reported_fields(decode(sent), sent))
     in_no_scene = {"Queues.outdated", "Replica.key_window_s", "Snapshot.bytes"}
     in_no_scene |= {"Store.server", "Store.url"}  # See test_cache_redis.py.
+    in_no_scene |= {"Queues.withheld", "QueueSize.withheld"}  # See test_memory_shortage.py.
     assert set(declared_fields(Report)) - reported == {"Report.json", *in_no_scene}
