@@ -169,6 +169,7 @@ def builtin(
     allowances: Allowances | None = None,
 ) -> list[Plugin]:
     """New instances of the built-in plugins, except Raft, which the engine adds."""
+    allowances = allowances or Allowances()
     return [
         SessionPlugin(allowances),
         LockPlugin(deadlock_detection),
@@ -177,7 +178,7 @@ def builtin(
         QueuePlugin(queue_memory_bytes, allowances),
         MesiPlugin(cache_lines, external, cache_eviction, cache_memory_bytes, allowances),
         UsersPlugin(),
-        TopicPlugin(allowances),
+        TopicPlugin(allowances.topic_relay),
     ]
 
 

@@ -14,7 +14,6 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from ..access import AccessPolicy, Deny, listing
-from ..allowances import Allowances
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..metrics import Metric, counter, gauge
@@ -32,7 +31,7 @@ from .messages import (
     keys_of,
     size_of,
 )
-from .relay import Relay, RelayLimits
+from .relay import Allowance, Relay, RelayLimits
 
 RETURN_S = 0.2
 """A new leader relays nothing for this long, so that subscribers return before publishers."""
@@ -58,11 +57,11 @@ class TopicPlugin(Replicated):
     node_full = NODE_FULL
     placement: Literal["control", "partitioned"] = "partitioned"
 
-    def __init__(self, allowances: Allowances | None = None) -> None:
+    def __init__(self, allowance: Allowance) -> None:
         self.access_policy = AccessPolicy("topic", status=listing("topics"), trim=self._trim)
         self.feeds = Feeds()
         self.limits = RelayLimits()
-        self._allowance = (allowances or Allowances()).topic_relay
+        self._allowance = allowance
         self.can_send: Callable[[], bool] = lambda: True
         """Whether the node's sockets take a large notification. The server replaces it."""
         self._led: dict[GroupId, tuple[int, float]] = {}

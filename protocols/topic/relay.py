@@ -18,11 +18,10 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from itertools import count
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
-from ..allowances import Allowance
 from ..errors import OVERLOADED, Code
 from ..plugin import ClientId, Failure, GroupId, Port, Request
 from .feeds import Batch, Feeds
@@ -37,6 +36,14 @@ LEADER_LOST = Failure(Code.LEADER_LOST, "the leader changed; some subscribers ma
 
 BULK_BYTES = 4_096
 """Larger publishes wait while the node's sockets are full."""
+
+
+class Allowance(Protocol):
+    """The part of `protocols/allowances.py` used here. Topics import only public names."""
+
+    limit: int
+
+    def count(self, measure: Callable[[], int]) -> None: ...
 
 
 class RelayLimits(NamedTuple):

@@ -15,7 +15,7 @@ from coterie.clients.core.topics.records import (
     UnsubscribeRequest,
 )
 from coterie.clients.errors import Indeterminate, Unavailable
-from coterie.protocols.allowances import Allowance, Allowances
+from coterie.protocols.allowances import Allowance
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.plugin import Cancel, Failure, Request
 from coterie.protocols.topic import feeds
@@ -49,7 +49,7 @@ class Leader(FakePort):
         self.reads = 0
         self.notifications = []
         self.responses = []
-        self.plugin = TopicPlugin(Allowances(topic_relay=Allowance(256 << 20)))
+        self.plugin = TopicPlugin(Allowance(256 << 20))
         self.plugin.limits = RelayLimits(**limits)
         self.plugin.start(self)
         self.plugin.on_leader(GROUP, self.node, term)
