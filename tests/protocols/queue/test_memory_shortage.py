@@ -24,8 +24,10 @@ from coterie.protocols.queue.messages import (
     Offered,
     Purge,
     QueueSettings,
+    ReportShortage,
     Settle,
     Settlement,
+    Shortage,
     Take,
     WatchCondition,
     WatchQueues,
@@ -185,6 +187,13 @@ def test_the_queues_own_limit_bounds_leases_too(env):
     env.plugin.quotas.spills = False
     env.wait(SURVEY_S)
     assert [env.ask(), env.ask()] == [RATION, 0]
+
+
+def test_the_queues_share_one_ration_once_a_follower_has_overdrawn_their_limit(env):
+    env.put(*[b"x"] * 50)
+    overdrawn = Shortage(quotas.MEMORY, 64 * KIB, free=-64 * KIB, queue="other", bytes=KIB)
+    env.plugin.on_message("node2", ReportShortage((1,), (overdrawn,)))
+    assert env.ask() == RATION // len(env.table.queues) < RATION
 
 
 def test_leases_in_flight_count(env):
