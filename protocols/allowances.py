@@ -81,7 +81,7 @@ class Allowances:
     caches: Allowance = field(default_factory=Allowance)
     """The durable values. It has no limit if the operator has set one."""
     volatile_caches: Allowance = field(default_factory=Allowance)
-    """They get what the durable values leave, so this has no limit of its own."""
+    """They get what the durable values leave, and at most this."""
     incoming_snapshots: Allowance = field(default_factory=Allowance)
     """They replace the state of their replicas, so this has no limit."""
 

@@ -11,7 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ...protocols.limits.catalog import Limit, Use
+from ...protocols.limits.catalog import MEMORY, Limit, Use
+from ...protocols.limits.memory import MemoryShortages
 from ...protocols.limits.space import Surveys
 from ...protocols.limits.subscriptions import SubscriptionLimit
 from ...protocols.plugin import Failure, Plugin, Request, Result
@@ -19,7 +20,8 @@ from ...protocols.plugin_hosting.faults import is_third_party
 
 
 class SharedLimits:
-    def __init__(self, plugins: Sequence[Plugin]) -> None:
+    def __init__(self, plugins: Sequence[Plugin], memory: MemoryShortages) -> None:
+        self._memory = memory
         own = [one for one in plugins if not is_third_party(type(one))]
         self._plugins: list[Any] = [one for one in own if hasattr(one, "shared_limits")]
         self._plugins += [SubscriptionLimit(p) for p in own if p.name == SubscriptionLimit.name]
@@ -31,7 +33,9 @@ class SharedLimits:
         self._recent = Surveys[Use]()
 
     def uses(self) -> list[Use]:
-        return [use for plugin in self._plugins for use in plugin.shared_limits()]
+        uses = [use for plugin in self._plugins for use in plugin.shared_limits()]
+        own = self._memory.use
+        return [*uses, MEMORY.use(own.used, own.limit - own.reserve)] if own.limit else uses
 
     def explain(self, request: Request, result: Result, now: float) -> Result:
         if type(result) is not Failure or (request.plugin, result.text) not in self._refusals:

@@ -1,10 +1,12 @@
-"""Divides the memory of the machine between the queues and caches that have no setting.
+"""Measures a node's memory against its limit, and divides it between queues and caches.
 
-Both draw on one pool: the limit of each is what the other leaves. Each refuses its large users an
-eighth before its limit, so a runaway writer of one kind leaves memory for the other.
+All that the node holds apart from its buffers must stay below `state_limit`. The engine admits
+operations by that measure (`protocols/limits/memory.py`).
 
-The pool counts their own estimates, and not the resident size, which stays high after a deletion.
-It shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
+Queues and caches that have no setting draw on one pool: the limit of each is what the other leaves.
+Each refuses its large users an eighth before its limit, so a runaway writer of one kind leaves
+memory for the other. The pool counts their own estimates. It shrinks if the node measures much
+else: empty queues, locks, plugins, connections, or what the estimates miss.
 
 The buffers' shares (`shares.py`) follow what the pool has free.
 """
@@ -13,16 +15,21 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...protocols.limits.catalog import reserve_of
+from ...protocols.limits.catalog import RESERVE_MAX, reserve_of
+from ...protocols.limits.memory import MemoryUse
 from ...protocols.placement.messages import Capacity
 from ..config.configuration import NodeConfiguration
-from ..system import resident_bytes
 from .buffers import Buffers
 from .machine import available_bytes
-from .shares import MIB, pool_of
+from .meter import Meter
+from .shares import LEAST, MIB, pool_of
 
-RESIDENT_SHARE = 0.9
-"""For the pool and all else that has been resident."""
+LEAST_STATE_SHARE, MOST_STATE_SHARE = 0.7, 0.9
+
+RESERVE_DIVISOR = 20
+
+RESIDENT_SHARE = 0.93
+"""Beyond this, memory that is free but resident counts as used."""
 
 LEAST_DIVISOR, LEAST_MAX = 16, 256 << 20
 
@@ -56,8 +63,14 @@ def _limit(available: int, left: int) -> int:
     return max(least_limit(available), left // MIB * MIB)
 
 
+def state_limit(available: int) -> int:
+    """What a node may hold apart from its buffers. The rest is for those, and for a restart."""
+    most = min(available - sum(LEAST), int(available * MOST_STATE_SHARE))
+    return max(most, int(available * LEAST_STATE_SHARE))
+
+
 def _pool(available: int, uncounted: int) -> int:
-    return min(pool_of(available), int(available * RESIDENT_SHARE) - uncounted)
+    return min(pool_of(available), state_limit(available) - uncounted)
 
 
 def divide(
@@ -85,14 +98,16 @@ def divide(
 class MemoryBudget:
     """Sets the limits of a node's allowances. Build it first, and give those to their holders."""
 
-    def __init__(self, node: NodeConfiguration) -> None:
+    def __init__(self, node: NodeConfiguration, meter: Meter) -> None:
         self.available = 0
+        self.use = MemoryUse()
         self.buffers = Buffers()
         self.allowances = self.buffers.of_protocols
         self._node = node
-        self._uncounted = self._peak_resident = self._peak_counted = 0
+        self._meter = meter
+        self._uncounted = self._peak_used = 0
         self._divide_at = 0.0
-        self._written = 0, 0
+        self._divided_activity = 0
         self._update_at = 0.0
         self._activity = 0
 
@@ -102,7 +117,7 @@ class MemoryBudget:
 
     def take_update(self, now: float, activity: int) -> bool:
         """Whether a periodic `update` is due. `activity` counts the node's requests and writes."""
-        if activity == self._activity and now < self._update_at:
+        if activity == self._activity and now < self._update_at and not self.use.is_short:
             return False
         self._activity = activity
         self._update_at = now + IDLE_UPDATE_S
@@ -112,20 +127,17 @@ class MemoryBudget:
         """Call it every few seconds: a container can be resized, and other memory changes."""
         is_local_cluster = self._node.parent_pipe is not None
         sharers = max(members, len(self._node.peers)) if is_local_cluster else 1
-        uses = self._uses()
-        counted = sum(uses) + self._incoming_bytes()
-        self.available = available_bytes(sharers, freed=max(0, self._peak_counted - counted))
-        self._uncounted = self._measure_uncounted(counted)
-        return self._divide(*uses)
+        self.available = available_bytes(sharers, freed=self._peak_used - self.use.used)
+        return self._divide()
 
-    def on_turn(self, now: float, log_writes: int) -> None:
-        """The use grows only with the log or with volatile values, so an idle node does nothing."""
-        if now < self._divide_at or not self.available:
-            return
-        written = log_writes, self.allowances.volatile_caches.used()
-        if written != self._written:
-            self._divide_at, self._written = now + DIVIDE_S, written
-            self._divide(*self._uses())
+    def on_turn(self, now: float, activity: int) -> bool:
+        """Measure and divide again if that is due, and return whether it was. The use grows only
+        with `activity`, so an idle node does nothing."""
+        if now < self._divide_at or not self.available or activity == self._divided_activity:
+            return False
+        self._divide_at, self._divided_activity = now + DIVIDE_S, activity
+        self._divide()
+        return True
 
     def capacity(self, disk: int) -> Capacity:
         """The bytes at which this node's large queues and caches get `Full`.
@@ -154,10 +166,12 @@ class MemoryBudget:
         """What takes from the pool for a while, such as snapshots in transfer."""
         return self.allowances.incoming_snapshots.used() + self.buffers.lasting_bytes()
 
-    def _divide(self, queues_use: int, caches_use: int) -> Limits:
+    def _divide(self) -> Limits:
+        queues_use, caches_use = self._uses()
         allowances, given = self.allowances, self._node.cache_memory_bytes
         evictable = 0 if given else allowances.volatile_caches.used()
         incoming = self._incoming_bytes()
+        self._measure(queues_use + caches_use + incoming)
         limits = divide(
             self.available,
             queues_use,
@@ -172,17 +186,23 @@ class MemoryBudget:
             allowances.queues.set_limit(limits.queues)
         if not given and allowances.caches.limit != limits.caches:
             allowances.caches.set_limit(limits.caches)
+        allowances.volatile_caches.set_limit(self._volatile_limit())
         allowances.spare_replay.set_limit(limits.replay)
         free = max(0, _pool(self.available, self._uncounted) - incoming - queues_use - caches_use)
         self.buffers.share_out(self.available, free // FREE_STEP_BYTES * FREE_STEP_BYTES)
         return limits
 
-    def _measure_uncounted(self, counted: int) -> int:
-        """What a deletion has freed is still resident, so the peaks are compared too. But values
-        of another size may be unable to reuse it, so it counts once the memory is nearly full."""
-        resident = resident_bytes()
-        self._peak_resident = max(self._peak_resident, resident)
-        self._peak_counted = max(self._peak_counted, counted)
-        if resident > self.available * RESIDENT_SHARE:
-            return resident - counted
-        return min(resident - counted, self._peak_resident - self._peak_counted)
+    def _measure(self, counted: int) -> None:
+        """`counted` are the bytes that the pool knows of."""
+        available = self.available
+        passing = self.buffered_bytes() - self.buffers.lasting_bytes()
+        self._uncounted = self._meter.uncounted(counted + passing, int(available * RESIDENT_SHARE))
+        reserve = min(available // RESERVE_DIVISOR, RESERVE_MAX)
+        self.use = MemoryUse(counted + self._uncounted, state_limit(available), reserve)
+        self._peak_used = max(self._peak_used, self.use.used)
+
+    def _volatile_limit(self) -> int:
+        """Volatile values give way before the node is short. Small caches keep some even then."""
+        use, own = self.use, self.allowances.volatile_caches.used()
+        left = use.limit - use.reserve * 3 // 2 - (use.used - own)
+        return max(use.reserve // 4, left // MIB * MIB)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
+from ...protocols.limits.memory import MemoryUse
 from ..system import map_large_blocks, monotonic_s
 from .budget import MemoryBudget
 from .watch import MemoryWatch
@@ -14,7 +15,10 @@ SMALL_NODE_BYTES = 768 << 20
 
 
 class MemoryUpkeep:
-    """`activity` counts the node's requests and writes, and `members` the cluster's nodes."""
+    """`activity` counts the node's requests and writes, and `members` the cluster's nodes.
+
+    `on_measured` gets the node's use whenever that may have changed.
+    """
 
     def __init__(
         self,
@@ -22,11 +26,17 @@ class MemoryUpkeep:
         budget: MemoryBudget,
         activity: Callable[[], int],
         members: Callable[[], int],
+        on_measured: Callable[[MemoryUse, float], None],
     ) -> None:
         self.budget = budget
         self.watch = MemoryWatch(node)
         self._activity = activity
         self._members = members
+        self._on_measured = on_measured
+
+    def on_turn(self, now: float) -> None:
+        if self.budget.on_turn(now, self._activity()):
+            self._on_measured(self.budget.use, now)
 
     def on_period(self) -> None:
         """Call it once the engine has started, and then every few seconds."""
@@ -38,3 +48,4 @@ class MemoryUpkeep:
             if budget.available < SMALL_NODE_BYTES:
                 map_large_blocks()
             self.watch.check(budget.available)
+            self._on_measured(budget.use, monotonic_s())

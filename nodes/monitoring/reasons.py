@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from ...clients.config.parsing import describe_bytes
-from ...protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
+from ...protocols.limits.catalog import MEMORY, QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
 from ...protocols.plugin_hosting.outdated import OUTDATED_STEP
 
 
@@ -304,6 +304,10 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
     threshold = describe_bytes(use.most - reserve_of(use.most))
     if is_for_queues:
         parts.append(f"long ones refuse puts from {threshold}")
+    if use.limit == MEMORY.name and use.used > use.most:
+        parts.append("the cluster refuses new state, apart from that of small users")
+    if use.limit == MEMORY.name and use.detail:
+        parts.append(f"the node has {use.detail}")
     if use.share:
         parts.append(use.describe_largest(describe_bytes))
     return Reason(Cause.QUEUE_LIMIT if is_for_queues else Cause.LIMIT, "; ".join(parts), use.step)

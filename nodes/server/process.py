@@ -19,6 +19,7 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS
 from ...bus.zeromq.options import copy_small_messages
+from ...protocols.limits.memory import MemoryUse
 from ...protocols.plugin_hosting.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.records import WriteNumber
@@ -26,6 +27,7 @@ from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..engine.engine import Effects
 from ..memory.budget import MemoryBudget
+from ..memory.meter import Meter
 from ..memory.upkeep import MemoryUpkeep
 from ..memory.watch import exit_out_of_memory
 from ..monitoring import logs
@@ -71,7 +73,7 @@ class NodeProcess:
         self._turn_scheduled = False
         self._followed_changes = 0
         self._counters = counters = Counters()
-        self._budget = budget = MemoryBudget(configuration)
+        self._budget = budget = MemoryBudget(configuration, Meter())
 
         bootstrap_files.refuse_if_stopped(configuration.data_dir)
         raise_descriptor_limit()
@@ -99,6 +101,7 @@ class NodeProcess:
             budget,
             activity=lambda: counters.operations + disk.writer.durable,
             members=self._count_members,
+            on_measured=self._on_memory_measured,
         )
         self._housekeeping = Housekeeping(
             configuration,
@@ -142,6 +145,11 @@ class NodeProcess:
     def _connection_age_s(self, peer: str) -> float | None:
         """Raft gets this before the sockets exist, and calls it only once the node runs."""
         return self._network.sockets.oldest_connection_age_s(peer)
+
+    def _on_memory_measured(self, use: MemoryUse, now: float) -> None:
+        self.engine.on_memory_measured(use, now)
+        if self.engine.memory.report_at <= now:
+            self._schedule()
 
     def _count_members(self) -> int:
         control = self.engine.log.configuration()
@@ -222,7 +230,7 @@ class NodeProcess:
     def _take_turn(self) -> None:
         began, network = monotonic_s(), self._network
         sockets = network.sockets
-        self._budget.on_turn(began, self._turns.writer.durable)
+        self._memory.on_turn(began)
         sockets.in_turn = True
         operations = self._turns.run(began)
         ended = monotonic_s()

@@ -9,7 +9,7 @@ from ..plugin import SessionId
 from .messages import BreakBarrier, CheckFence, ClearEvent, ReleasePermits, ResetBarrier, SetEvent
 from .store import BARRIER, EVENT, SEMAPHORE, PrimitiveStore
 
-_WITHOUT_WAIT = {
+_WITHOUT_WAIT: dict[type[Any], int] = {
     ReleasePermits: SEMAPHORE,
     SetEvent: EVENT,
     ClearEvent: EVENT,

@@ -41,6 +41,7 @@ class Memory:
         limit: int = 0,
         measure_durable: Callable[[], int] = int,
         allowance: Allowance | None = None,
+        volatile_allowance: Allowance | None = None,
     ) -> None:
         self.limit = limit
         self.default_limit = 0
@@ -55,6 +56,7 @@ class Memory:
         self.cleared: list[CacheMachine] = []
         self.evictions = 0
         self._volatile_before = self._added_at_limit = 0
+        self._volatile_allowance = volatile_allowance or Allowance()
         if allowance is not None:
             allowance.follow(self._on_limit)
 
@@ -89,7 +91,7 @@ class Memory:
         room = volatile_room(self.limit, self.durable, self.default_limit)
         if self.limit:  # Only a write at the operator's limit may exceed it.
             room = min(room, max(self.limit - self.durable, self._added_at_limit))
-        return self.volatile - room
+        return self.volatile - min(room, self._volatile_allowance.limit)
 
     def evict(self) -> None:
         """Call it after each change of the volatile values."""

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
-from ....protocols.limits.catalog import QUEUE_DISK, WARNING_SHARE, Use
+from msgspec.structs import replace
+
+from ....clients.config.parsing import describe_bytes
+from ....protocols.limits.catalog import MEMORY, QUEUE_DISK, WARNING_SHARE, Use
 from ...monitoring.reasons import Reason, near_limit, withheld_messages
 from ..report import Report
+
+NOTABLE_SHARE = 0.1
+"""Of another limit. Less would not explain a node's memory."""
 
 
 def warnings(
@@ -19,6 +25,8 @@ def warnings(
             # A full disk has a reason of its own, and no higher limit would help.
             is_explained = use.limit == QUEUE_DISK.name and report.process.disk_full
             if use.ratio >= WARNING_SHARE and not is_explained:
+                is_memory = use.limit == MEMORY.name
+                use = _with_contents(use, report.process.limits) if is_memory else use
                 high.setdefault(use.limit, {})[node] = use
     return [
         near_limit(list(uses), shown(max(uses.values(), key=lambda use: use.ratio)))
@@ -33,3 +41,16 @@ def held_back_queues(reports: Mapping[str, Report]) -> list[Reason]:
         return []
     listed = {name: q.withheld for one in led for name, q in one.queues.items() if q.withheld}
     return [withheld_messages(count, max(listed, key=listed.__getitem__, default=None))]
+
+
+def _with_contents(memory: Use, uses: Iterable[Use]) -> Use:
+    """Add what the node holds much of, so that the operator knows what to delete."""
+    counted = [use for use in uses if use.limit != MEMORY.name and use.resource in ("", "memory")]
+    notable = [use for use in counted if use.ratio >= NOTABLE_SHARE]
+    amounts = [
+        f"{describe_bytes(use.used)} in {use.subject}"
+        if use.resource
+        else f"{use.used} {use.subject}"
+        for use in notable
+    ]
+    return replace(memory, detail=", ".join(amounts))

@@ -16,6 +16,19 @@ from support.queue_leader import Harness
 MIB, GIB = 1 << 20, 1 << 30
 
 
+class FixedMeter:
+    """The process has `in_use` bytes, or only those that the budget counts."""
+
+    in_use = 0
+
+    def uncounted(self, counted, resident_max):
+        return max(0, self.in_use - counted)
+
+
+def new_budget(node=None, meter=None):
+    return MemoryBudget(node or NodeConfiguration.from_options({}), meter or FixedMeter())
+
+
 def write(root, files):
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -107,14 +120,13 @@ def test_queues_displace_volatile_values_but_leave_room_for_a_given_limit():
 
 def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 512 * MIB)
-    monkeypatch.setattr(memory_budget, "resident_bytes", int)
-    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    budget = new_budget()
     queue = Harness(budget.allowances).plugin
     pool = budget.update(members=1).queues
     budget.allowances.caches.count(lambda: pool - 40 * MIB)
-    budget.on_turn(1.0, log_writes=0)
+    budget.on_turn(1.0, activity=0)
     assert queue.quotas.memory_bytes == pool, "an idle node measures nothing"
-    budget.on_turn(1.0, log_writes=1)
+    budget.on_turn(1.0, activity=1)
     assert (queue.quotas.memory_bytes, queue.quotas.resident_bytes) == (40 * MIB, 10 * MIB)
 
 
@@ -131,10 +143,9 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
         memory_budget, "available_bytes", lambda sharers, freed: 24 * GIB // sharers
     )
     node = NodeConfiguration.from_options({}, **flags)
-    budget = MemoryBudget(node)
+    budget = new_budget(node)
     queue = Harness(budget.allowances, memory_bytes=node.queue_memory_bytes).plugin
     cache = Memory(node.cache_memory_bytes, allowance=budget.allowances.caches)
-    monkeypatch.setattr(memory_budget, "resident_bytes", int)
     budget.update(members=3)
     assert (queue.quotas.memory_bytes, cache.durable_limit) == (queues, caches)
     assert queue.quotas.resident_bytes == 64 * MIB
@@ -146,26 +157,54 @@ def test_a_replay_gets_only_memory_that_the_data_leaves():
     assert divide(GIB, 64 * MIB, empty.caches * 8 // 7).replay == 0
 
 
-def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkeypatch):
+def test_other_memory_in_use_lowers_the_limit_of_the_pool(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
-    budget, cached = MemoryBudget(NodeConfiguration.from_options({})), [0]
-    budget.allowances.caches.count(lambda: cached[0])
+    meter = FixedMeter()
+    budget = new_budget(meter=meter)
+    budget.allowances.caches.count(lambda: 500 * MIB)
+    for in_use_mib, limit_mib in ((560, 677), (640, 677), (900, 455)):
+        meter.in_use = in_use_mib * MIB
+        assert budget.update(members=1).caches // MIB == limit_mib
 
-    def limit(cached_mib, resident_mib):
-        cached[0] = cached_mib * MIB
-        monkeypatch.setattr(memory_budget, "resident_bytes", lambda: resident_mib * MIB)
-        return budget.update(members=1).caches // MIB
 
-    assert limit(0, 60) == limit(500, 600) == limit(0, 600) == 677
-    assert limit(500, 900) < 500
-    assert limit(500, 600) == 677
-    assert limit(100, 950) < 100  # The freed memory was not reused.
+@pytest.mark.parametrize(
+    ("available_mib", "short_mib", "limit_mib"),
+    [(128, 83, 89), (256, 173, 186), (1024, 870, 921), (16_384, 14_489, 14_745)],
+)
+def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
+    monkeypatch, available_mib, short_mib, limit_mib
+):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: available_mib * MIB)
+    meter = FixedMeter()
+    budget = new_budget(meter=meter)
+    budget.allowances.log_tail.count(lambda: 30 * MIB)
+
+    def use_at(held_mib):
+        meter.in_use = (held_mib + 30) * MIB
+        budget.update(members=1)
+        return budget.use
+
+    assert not use_at(short_mib).is_short and use_at(short_mib + 1).is_short
+    assert not use_at(limit_mib).is_exhausted and use_at(limit_mib + 1).is_exhausted
+    assert all(budget.take_update(now, activity=0) for now in (0, 2, 4)), "it may be relieved"
+
+
+def test_volatile_values_give_way_before_the_node_is_short(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
+    meter = FixedMeter()
+    budget = new_budget(NodeConfiguration.from_options({}, cache_memory_bytes="99GiB"), meter)
+    allowances = budget.allowances
+    cache = Memory(99 * GIB, int, allowances.caches, allowances.volatile_caches)
+    allowances.volatile_caches.count(lambda: cache.volatile)
+    cache.volatile = 50 * MIB
+    meter.in_use = 170 * MIB
+    budget.update(members=1)
+    assert not budget.use.is_short and cache.excess() == 4 * MIB
 
 
 def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
-    monkeypatch.setattr(memory_budget, "resident_bytes", int)
-    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    budget = new_budget()
 
     def shares_mib():
         return sum(use.limit_bytes for use in budget.buffers.uses().values()) // MIB
@@ -177,7 +216,7 @@ def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypat
 
 
 def test_the_buffered_bytes_are_those_of_all_buffers_and_of_no_stored_data():
-    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    budget = new_budget()
     budget.allowances.log_tail.count(lambda: 1)
     budget.buffers.allowances.unsent_output.count(lambda: 20)
     budget.buffers.allowances.unsent_output.count(lambda: 300)
@@ -192,7 +231,7 @@ def test_the_protocols_get_the_allowance_of_each_share_that_they_name():
 
 
 def test_an_idle_node_reads_its_limits_less_often_until_it_has_work():
-    budget = MemoryBudget(NodeConfiguration.from_options({}))
+    budget = new_budget()
     due = [now for now in range(0, 24, 2) if budget.take_update(now, activity=0)]
     assert due == [0, 10, 20]
     assert budget.take_update(24, activity=1)
