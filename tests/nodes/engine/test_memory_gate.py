@@ -2,6 +2,8 @@
 
 import pytest
 
+from coterie.nodes.admin.diagnosis import limits
+from coterie.nodes.admin.report import Process, Report
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.memory import DELAY_S, MemoryUse
@@ -197,3 +199,22 @@ def test_subscriptions_are_state_too(site):
     assert site.is_refused(client, UpdateFeed(epoch, 2, add=("more",)))
     site.run_short(EXHAUSTED)
     assert site.ask(client, UpdateFeed(epoch, 3, remove=topics)).epoch == epoch
+
+
+def test_the_status_names_the_shortage_and_what_the_node_holds(site, monkeypatch):
+    monkeypatch.setattr("coterie.protocols.lock.plugin.LOCKS_MAX", 5 * SESSION_ALLOWANCE)
+    site.holder_of_many_locks()
+    node = site.follower()
+
+    def warnings():
+        report = Report(json={}, process=Process(limits=node.engine.limits.uses()))
+        return [str(reason) for reason in limits.warnings({node.name: report})]
+
+    site.run_short(MemoryUse(LIMIT // 2, LIMIT, RESERVE), node)
+    assert warnings() == []
+    site.run_short(RELIEVED, node)
+    assert ["refuses" in warning for warning in warnings()] == [False]
+    site.run_short(SHORT, node)
+    [warning] = warnings()
+    assert "refuses new state" in warning and f"has {SESSION_ALLOWANCE} held locks" in warning
+    assert "delete or release" in warning
