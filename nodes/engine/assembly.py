@@ -21,9 +21,8 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
-from ...protocols.hooks import MachineHooks, hook
 from ...protocols.limits.memory import ReportMemory
-from ...protocols.placement.messages import Capacity, Labels, Size
+from ...protocols.placement.messages import Capacity, Labels
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.plugin_hosting.instance import Installed
 from ...protocols.plugin_hosting.journal import JOURNAL_BYTES
@@ -53,6 +52,7 @@ from ...protocols.replica.migrations import Migrations, machines_of
 from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable
+from .capacity import capacity_report
 from .engine import Engine
 
 RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
@@ -187,12 +187,16 @@ def assemble(
             settings.return_s,
             Labels(settings.zone, settings.avoids_leading),
             settings.repair_s,
+            own_report=lambda: capacity_report(
+                capacity(queue.quotas.disk_limit() if queue else 0),
+                engine.memory.use,
+                allowances.volatile_caches.used(),
+                raft.snapshots,
+            ),
         )
         raft.hosted.avoids_leading = placement.avoids_leading
         hosted.code.gone = placement.gone
-        placement.room.capacity = lambda: capacity(queue.quotas.disk_limit() if queue else 0)
-        engine.postponed_moves = placement.room.postponed
-        placement.room.size_of = lambda group: _size_of(replicas[group])
+        engine.postponed_moves = placement.capacities.postponed
     if sessions := named.pop(SESSIONS, None):
         sessions.supported = raft.supported
         sessions.disk_full = engine.disk_full
@@ -204,11 +208,6 @@ def assemble(
         plugin.attach_body_files(store, bodies.repair, partial(engine.called, plugin.name))
         bodies.owners[plugin.name] = plugin.quotas.set_room
     return engine
-
-
-def _size_of(replica: Replica) -> Size:
-    caches = hook(replica.machines.get("mesi"), MachineHooks.memory_bytes)()
-    return Size(replica.memory_bytes() - caches, caches, replica.body_files.bytes)
 
 
 def attach_client_names(

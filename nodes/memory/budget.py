@@ -22,7 +22,7 @@ from ..config.configuration import NodeConfiguration
 from .buffers import Buffers
 from .machine import available_bytes
 from .meter import Meter
-from .shares import LEAST, MIB, pool_of
+from .shares import IDLE_BYTES, LEAST, MIB, pool_of
 
 LEAST_STATE_SHARE, MOST_STATE_SHARE = 0.7, 0.9
 
@@ -140,18 +140,21 @@ class MemoryBudget:
         return True
 
     def capacity(self, disk: int) -> Capacity:
-        """The bytes at which this node's large queues and caches get `Full`.
+        """The bytes at which this node's large queues and caches get `Full`, or it is short.
 
+        They do not follow the use, so that equal machines report the same.
         `disk` is the limit of the queues' disk space.
         """
         node = self._node
-        pool = max(least_limit(self.available), _pool(self.available, self._uncounted))
+        pool = max(least_limit(self.available), pool_of(self.available))
+        memory = max(least_limit(self.available), self.use.limit - self.use.reserve - IDLE_BYTES)
         queues = node.queue_memory_bytes if node.has_queue_memory else 0
         return Capacity(
             pool=pool - reserve_of(pool),
             queues=queues - reserve_of(queues),
             caches=node.cache_memory_bytes,
             disk=disk - reserve_of(disk),
+            memory=memory,
         )
 
     def _uses(self) -> tuple[int, int]:

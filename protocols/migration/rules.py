@@ -69,4 +69,4 @@ PUT_VARIANTS = 8
 # Cluster version 9
 
 ROOM_FOR_MOVES = 9
-"""A partition moves only to a node that has room for it; see `placement/room.py`."""
+"""A partition moves only to a node that has room for it; see `placement/occupancy.py`."""

@@ -34,6 +34,9 @@ class Guest(StateMachine, Protocol):
     def sections(self, to_compare: bool) -> list[Section]:
         """Capture the plugin's part of a snapshot."""
 
+    def estimate_bytes(self) -> int:
+        """The memory of the plugin's data here, also while that arrives or is loaded."""
+
 
 class Hosting:
     """This base class hosts nothing."""

@@ -5,6 +5,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.memory import DELAY_S, SMALL_USERS, MemoryUse
+from coterie.protocols.placement.sizes import sizes_of
 from coterie.protocols.plugin import Failure, Internal, Operation, Replicated, Result, StateMachine
 from coterie.protocols.plugin_hosting.state_size import StateSize
 from coterie.protocols.replica.replica import leader_command
@@ -175,6 +176,14 @@ def test_an_expiry_gets_through_without_a_declaration(site):
     site.rows["due"] = b""
     site.call(Take("wakes the node"))
     site.until(lambda: "expires" not in site.rows, 1)
+
+
+def test_measured_memory_is_charged_to_the_partition_with_the_plugins_data(site):
+    site.call(Store("a", LARGE))
+    measured = 3 * len(LARGE)
+    sizes = sizes_of(site.leader(1).engine.replicas, measured)
+    assert sizes[1].other > 0.9 * measured
+    assert sizes[0].other + sizes[1].other == pytest.approx(measured, abs=4)
 
 
 def test_a_snapshot_corrects_the_estimate():

@@ -4,20 +4,20 @@ import pytest
 
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
+from coterie.nodes.engine import capacity
 from coterie.protocols.placement.messages import Capacity, Size
 
 
 @pytest.mark.parametrize("is_replacement", [False, True])
-def test_a_node_without_room_is_healthy_unless_a_partition_needs_it(is_replacement):
+def test_a_node_without_room_is_healthy_unless_a_partition_needs_it(is_replacement, monkeypatch):
+    monkeypatch.setattr(
+        capacity, "sizes_of", lambda replicas, _: {n: Size(caches=100) for n in replicas if n}
+    )
     run = Simulation(1, Options(groups=5, strict=True))
     nodes, scheduler = run.nodes, run.scheduler
 
     def advance(seconds):
-        for _ in range(10 * seconds):
-            for node in nodes.values():
-                if node.up:
-                    node.engine.called("placement").room.size_of = lambda _: Size(caches=100)
-            scheduler.run_until(scheduler.now + 0.1)
+        scheduler.run_until(scheduler.now + seconds)
 
     for node in nodes.values():
         node.start()

@@ -7,9 +7,9 @@ from functools import lru_cache
 
 from ....clients.config.parsing import describe_bytes
 from ....protocols.placement.balance import place_evenly
+from ....protocols.placement.occupancy import Lack, Occupancy
 from ....protocols.placement.plugin import REPLICATION
 from ....protocols.placement.ring import Placement
-from ....protocols.placement.room import Lack, Room
 from ....protocols.placement.zones import spread
 from ...monitoring.reasons import Cause, Reason, describe_groups
 from ..report import Report
@@ -33,7 +33,7 @@ class Forecast:
         self.nodes = [node for node in states if states[node] == "member" and node not in dead]
         self._zones = placement.zones
         self._holders: Placement = rooms[newest].holders
-        self._room = Room(self._reports, dict(enumerate(self._holders, start=1)))
+        self._occupancy = Occupancy(self._reports, dict(enumerate(self._holders, start=1)))
 
     def is_repaired(self, lost: str) -> bool:
         """Whether the other nodes could hold as many copies, in as many zones."""
@@ -55,9 +55,9 @@ class Forecast:
 
     def _anyone_fits(self, lost: str, rest: Sequence[str]) -> bool:
         """Whether each node could take all of them. That saves most clusters the placement."""
-        held = self._room.held
+        held = self._occupancy.held
         return not any(
-            self._room.lack(node, held.get(node, {}) | held.get(lost, {}), ())
+            self._occupancy.lack(node, held.get(node, {}) | held.get(lost, {}), ())
             for node in rest
             if node in self._reports
         )
@@ -66,7 +66,7 @@ class Forecast:
         groups = [group for group, nodes in enumerate(target, start=1) if node in nodes]
         new = [self._holders[group - 1] for group in groups if node not in self._holders[group - 1]]
         givers = [giver for nodes in new for giver in nodes if giver != lost]
-        return self._room.lack(node, groups, list(dict.fromkeys(givers))) if new else None
+        return self._occupancy.lack(node, groups, list(dict.fromkeys(givers))) if new else None
 
 
 @lru_cache(maxsize=128)

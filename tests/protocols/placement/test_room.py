@@ -2,11 +2,11 @@
 
 import pytest
 
+from coterie.protocols.placement.capacity_reports import VALID_S, CapacityReports
 from coterie.protocols.placement.machine import Placed
 from coterie.protocols.placement.messages import Capacity, Place, RoomReport, Size
+from coterie.protocols.placement.occupancy import Lack
 from coterie.protocols.placement.planner import MOVING_MAX, plan
-from coterie.protocols.placement.room import Lack
-from coterie.protocols.placement.room_reports import VALID_S, RoomReports
 
 ROOMY = Capacity(pool=10_000)
 
@@ -38,6 +38,7 @@ def planned(rows, wanted, sizes, dead=(), **capacities):
         (Size(queues=990), Capacity(pool=9_000, queues=1_000), "memory for queues"),
         (Size(caches=990), Capacity(pool=9_000, caches=1_000), "memory for caches"),
         (Size(disk=990), Capacity(pool=9_000, disk=1_000), "disk space"),
+        (Size(caches=90, other=900), Capacity(pool=9_000, memory=1_000), "memory"),
     ],
 )
 def test_a_move_waits_for_each_kind_of_room(size, capacity, resource):
@@ -70,6 +71,26 @@ def test_a_new_machine_may_become_as_full_as_the_old_ones():
     assert found.places == [Place(1, tuple("abd"))]
 
 
+def with_control(report, size):
+    return RoomReport(report.capacity, ((0, Size(other=size)), *report.sizes))
+
+
+@pytest.mark.parametrize(("control_size", "fits"), [(300, True), (500, False)])
+def test_group_0_takes_its_part_of_the_new_node(control_size, fits):
+    rows = [placed(1, "abc")]
+    found = reports(rows, [Size(other=500)], a=ROOMY, b=ROOMY, d=Capacity(memory=1_000))
+    found["d"] = with_control(found["d"], control_size)
+    assert bool(plan((tuple("abd"),), rows, "c", found).places) == fits
+
+
+def test_a_new_machine_replaces_a_full_one_however_each_divides_its_memory():
+    rows, same = [placed(1, "abc")], Capacity(memory=1_000)
+    found = reports(rows, [Size(other=900)], a=same, b=same, d=same)
+    control_sizes = {"a": 150, "b": 150, "d": 300}
+    found = {node: with_control(one, control_sizes[node]) for node, one in found.items()}
+    assert plan((tuple("abd"),), rows, "c", found).places == [Place(1, tuple("abd"))]
+
+
 def test_survivors_do_not_lift_each_other_past_their_limits():
     rows = [placed(1, "abc"), placed(2, "abd"), placed(3, "bcd"), placed(4, "acd")]
     sizes = [Size(caches=300), Size(caches=300), Size(caches=300), Size(caches=20)]
@@ -99,6 +120,6 @@ def test_a_move_to_a_silent_node_holds_up_no_other():
 
 
 def test_a_report_counts_only_for_a_while():
-    room = RoomReports()
+    room = CapacityReports()
     room.on_report("a", RoomReport(ROOMY, ()), 0.0)
     assert list(room.recent(VALID_S - 0.1)) == ["a"] and not room.recent(VALID_S)

@@ -1,12 +1,12 @@
-"""Carries the nodes' room to the leader of group 0, but only while partitions have to move."""
+"""Carries the nodes' capacities to the leader of group 0, but only while partitions must move."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
-from ..plugin import CONTROL, FOREVER
+from ..plugin import FOREVER
 from ..records import GroupId, NodeId
-from .messages import Capacity, RoomReport, Size
+from .messages import Capacity, RoomReport
 
 REPORT_S = 0.25
 """The least interval between a node's reports. It sends at least one a second."""
@@ -14,12 +14,15 @@ REPORT_S = 0.25
 VALID_S = 3.0
 
 
-class RoomReports:
-    """The node replaces `capacity` and `size_of`. Until then it has no limits."""
+def without_limits() -> RoomReport:
+    return RoomReport(Capacity(), ())
 
-    def __init__(self) -> None:
-        self.capacity: Callable[[], Capacity] = Capacity
-        self.size_of: Callable[[GroupId], Size] = lambda _: Size()
+
+class CapacityReports:
+    """`own` makes this node's report."""
+
+    def __init__(self, own: Callable[[], RoomReport] = without_limits) -> None:
+        self.own = own
         self._sent_at = -FOREVER
         self._received: dict[NodeId, tuple[float, RoomReport]] = {}
         self._postponed: tuple[GroupId, ...] = ()
@@ -29,19 +32,15 @@ class RoomReports:
         self._postponed, self._postponed_until = groups, now + VALID_S
 
     def postponed(self, now: float) -> tuple[GroupId, ...]:
-        """The groups whose moves wait for room, as the leader has last said."""
+        """The groups whose moves do not fit, as the leader has last said."""
         return self._postponed if now < self._postponed_until else ()
 
-    def own(self, held: Iterable[GroupId]) -> RoomReport:
-        sizes = tuple((group, self.size_of(group)) for group in held if group != CONTROL)
-        return RoomReport(self.capacity(), sizes)
-
-    def take_due(self, held: Iterable[GroupId], now: float) -> RoomReport | None:
+    def take_due(self, now: float) -> RoomReport | None:
         """This node's report, unless it has just sent one."""
         if now < self._sent_at + REPORT_S:
             return None
         self._sent_at = now
-        return self.own(held)
+        return self.own()
 
     def on_report(self, sender: NodeId, report: RoomReport, now: float) -> None:
         self._received[sender] = now, report

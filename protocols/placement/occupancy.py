@@ -1,8 +1,10 @@
-"""Decides whether a node has room for more partitions, from the nodes' `RoomReport`s.
+"""Decides whether more partitions fit on a node, from the nodes' capacities and replicas' sizes.
 
-A node may take a partition if it then uses at most nine tenths of each limit, which leaves room for
-growth. It may also become as full as a node that has all of the same partitions. Otherwise a new
+A node may take a partition if it then uses at most nine tenths of each limit, so that the data can
+grow. It may also become as full as a node that has all of the same partitions. Otherwise a new
 machine could not replace a dead one in a nearly full cluster of three.
+
+Every node holds group 0, so that group's size counts on each.
 
 The planner, `coterie status` and `coterie member remove` all use this rule.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from ..plugin import CONTROL
 from ..records import GroupId, NodeId
 from .messages import Capacity, RoomReport, Size
 
@@ -23,7 +26,7 @@ TOLERANCE = 0.03
 GIVE_UP_MARGIN = 0.06
 """A move under way is given up once the data has grown by this much more than a start allows."""
 
-RESOURCES = ("memory", "memory for queues", "memory for caches", "disk space")
+RESOURCES = ("memory", "memory for queues", "memory for caches", "disk space", "memory")
 """In the order of the fields of `Capacity`."""
 
 
@@ -35,7 +38,7 @@ class Lack(NamedTuple):
     bytes: int
 
 
-class Room:
+class Occupancy:
     """`holders` are the nodes that have each partition, or are getting it."""
 
     def __init__(
@@ -76,12 +79,14 @@ class Room:
                 return Lack(node, RESOURCES[index], int(used[index] / allowed) - limit + 1)
         return None
 
-    def _used(self, groups: Iterable[GroupId]) -> tuple[int, int, int, int]:
-        """What these groups use of each limit."""
-        sizes = [self._sizes[group] for group in groups if group in self._sizes]
+    def _used(self, groups: Iterable[GroupId]) -> tuple[int, ...]:
+        """What these partitions and group 0 use of each limit."""
+        sizes = [self._sizes[group] for group in (CONTROL, *groups) if group in self._sizes]
         queues = sum(size.queues for size in sizes)
         caches = sum(size.caches for size in sizes)
-        return queues + caches, queues, caches, sum(size.disk for size in sizes)
+        disk = sum(size.disk for size in sizes)
+        other = sum(size.other for size in sizes)
+        return queues + caches, queues, caches, disk, queues + caches + other
 
     def _ratios(self, node: NodeId) -> list[float]:
         used = self._used(self.held.get(node, ()))
@@ -89,9 +94,9 @@ class Room:
         return [part / limit if limit else 0.0 for part, limit in zip(used, limits, strict=True)]
 
 
-def _limits(capacity: Capacity) -> tuple[int, int, int, int]:
-    return capacity.pool, capacity.queues, capacity.caches, capacity.disk
+def _limits(capacity: Capacity) -> tuple[int, ...]:
+    return capacity.pool, capacity.queues, capacity.caches, capacity.disk, capacity.memory
 
 
 def _total(size: Size) -> int:
-    return size.queues + size.caches + size.disk
+    return size.queues + size.caches + size.disk + size.other
