@@ -7,6 +7,7 @@ identical bytes.
 
 from __future__ import annotations
 
+import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
@@ -26,6 +27,12 @@ ITEM_BYTES_MAX = 4 << 20
 
 READABLE_BYTES_MAX = 1 << 30
 """A third-party machine may put its whole state in one chunk."""
+
+PIECE_BYTES = 2 << 20
+"""A larger chunk is encoded in pieces."""
+
+_BIN_32, _BIN_32_TYPE = struct.Struct(">BI"), 0xC6
+"""How MessagePack begins a binary value of 64 KiB or more."""
 
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 64 * 1024
 
@@ -79,22 +86,30 @@ def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
     packer = msgpack.Packer()
     crc = 0
 
-    def item(section: str, chunk: bytes) -> bytes:
+    def item(section: str, chunk: bytes) -> Iterator[bytes]:
         nonlocal crc
         crc = zlib.crc32(chunk, zlib.crc32(section.encode(), crc))
-        packed: bytes = packer.pack((section, chunk, crc))
-        return packed
+        if len(chunk) <= PIECE_BYTES:
+            yield packer.pack((section, chunk, crc))
+            return
+        # The packer would take three times the chunk's memory, and a backup sends it in frames.
+        yield (
+            packer.pack_array_header(3)
+            + packer.pack(section)
+            + _BIN_32.pack(_BIN_32_TYPE, len(chunk))
+        )
+        for start in range(0, len(chunk), PIECE_BYTES):
+            yield chunk[start : start + PIECE_BYTES]
+        yield packer.pack(crc)
 
     fields = msgspec.structs.astuple(header)
     while fields[-1] in (None, ()):  # The header ends with its last field that is in use.
         fields = fields[:-1]
-    yield item(HEADER, msgspec.msgpack.encode(fields))
+    yield from item(HEADER, msgspec.msgpack.encode(fields))
     for section, chunks in sections:
         for chunk in chunks:
-            packed = item(section, chunk)
-            for start in range(0, len(packed), ITEM_BYTES_MAX):  # a backup sends them in frames
-                yield packed[start : start + ITEM_BYTES_MAX]
-    yield item(END, b"")
+            yield from item(section, chunk)
+    yield from item(END, b"")
 
 
 class Reader:
