@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import resource
 import sys
 
@@ -10,8 +11,15 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.bench.verification.chaos.command import chaos
-from coterie.bench.verification.chaos.full_site import run
+from coterie.bench.verification.chaos.full_site import records, run
+from coterie.bench.verification.chaos.full_site.hoard import draw_mix, is_for_memory
+from coterie.bench.verification.chaos.full_site.kinds import KINDS
 from coterie.bench.verification.chaos.full_site.report import SiteReport
+from coterie.clients.errors import error_of
+from coterie.protocols.limits.memory import refusal_for
+from coterie.protocols.plugin import CONTROL, MemoryShortage
+from coterie.protocols.registry import builtin
+from coterie.protocols.traits import may_add_state
 
 from support.processes import coterie
 
@@ -24,6 +32,7 @@ needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
     [
         ("--zones 3", "--zones needs --full-site"),
         ("--strict --node-memory 1GiB", "--node-memory needs --full-site"),
+        ("--fill locks", "--fill needs --full-site"),
         ("--events kill", "--events needs --strict or --one-dead, or --full-site"),
         ("--strict --events backup", "this mode has restart"),
         ("--full-site --strict", "--strict cannot be used with --full-site"),
@@ -58,10 +67,29 @@ def test_the_verdict(outcomes, broken, losses, result, words):
     assert len(report.failures) == (result != "clean")
 
 
+def test_each_operation_that_adds_state_has_a_way_to_fill():
+    messages = [kind for plugin in (*builtin(), records.Records) for kind in plugin.messages]
+    filled = {operation for kind in KINDS.values() for operation in kind.operations}
+    assert filled == set(filter(may_add_state, messages))
+
+
+def test_each_kind_dominates_some_mix():
+    mixes = [draw_mix(random.Random(seed), list(KINDS)) for seed in range(1_000)]
+    assert all(list(mix) == list(KINDS) and min(mix.values()) > 0 for mix in mixes)
+    assert {kind for mix in mixes for kind in mix if mix[kind] > 0.9} == set(KINDS)
+
+
+@pytest.mark.parametrize("group", [CONTROL, 1])
+@pytest.mark.parametrize("has_lasted", [False, True])
+def test_the_run_knows_a_refusal_for_memory(group, has_lasted):
+    shortage = MemoryShortage("node1", is_exhausted=False, has_lasted=has_lasted, allowance=0)
+    assert is_for_memory(error_of(refusal_for(shortage, group)))
+
+
 @needs_linux
 @pytest.mark.slow
 def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeypatch):
-    def two_faults(site, operator, data):
+    def two_faults(site, operator, data, filling):
         cluster = site._cluster
         assert resource.prlimit(cluster.pid(1), resource.RLIMIT_DATA)[0] == 384 << 20
         with operator._down("kill", cluster.kill, [0]):
@@ -69,7 +97,7 @@ def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeyp
             cluster.kill(1)
             operator.check()
 
-    monkeypatch.setattr(run.SiteRun, "_fill", two_faults)
+    monkeypatch.setattr(run.SiteRun, "_begin", two_faults)
     options = run.SiteOptions(
         minutes=1,
         nodes=3,
@@ -77,6 +105,7 @@ def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeyp
         node_memory_bytes=384 << 20,
         seed=1,
         events=("kill",),
+        kinds=("locks",),
         directory=tmp_path,
         failures=None,
     )
@@ -94,5 +123,5 @@ def test_no_other_node_of_a_full_site_ends(tmp_path):
     ran = coterie("chaos", "--full-site", "--json", *options, cwd=tmp_path, deadline_s=1500)
     assert ran.returncode == 0, f"{ran.stdout}\n{ran.stderr}"
     report = json.loads(ran.stdout)
-    assert report["fill"]["at the start"] >= 0.85 and report["events"]["snapshots"] > 0
+    assert report["fills"][0] >= 0.85 and report["events"]["snapshots"] > 0
     assert list(tmp_path.iterdir()) == []

@@ -28,6 +28,7 @@ from ....protocols.versions import CLUSTER_VERSION, OLDEST
 from . import release, workloads
 from .faults import KINDS
 from .full_site.events import EVENTS as SITE_EVENTS
+from .full_site.kinds import KINDS as FILL_KINDS
 from .full_site.report import SiteReport
 from .full_site.run import SiteOptions, SiteRun
 from .mix import APIS, Mix, draw
@@ -44,7 +45,7 @@ STOPPING = b"stopping: ending all processes and removing their data\n"
 
 STRICT_ONLY = ("strict", "one_dead", "real_sizes", "events")
 EVERY_MODE = ("minutes", "nodes", "seed", "data", "failures", "secure", "as_json")
-SITE_ONLY = ("full_site", "node_memory", "zones")
+SITE_ONLY = ("full_site", "node_memory", "zones", "fill")
 SITE_FLAGS = (*SITE_ONLY, "minutes", "nodes", "seed", "data", "failures", "events", "as_json")
 NODE_MEMORY_MIN = 256 << 20
 
@@ -135,12 +136,15 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
               help="In a strict run: 100,000 near lines per worker, 2,000 queues and a backlog of "
               "128 MiB.")  # fmt: skip
 @click.option("--full-site", is_flag=True,
-              help="Capped nodes that are 90 % full, 400 busy clients and one fault at a time. "
-              "No other node may end.")  # fmt: skip
+              help="Capped nodes that are filled until they refuse, 400 busy clients and one fault "
+              "at a time. No other node may end.")  # fmt: skip
 @click.option("--node-memory", default="384MiB", show_default=True, callback=_node_memory,
               metavar="SIZE", help="In a full site: each node's memory cap.")  # fmt: skip
 @click.option("--zones", type=click.IntRange(3, 9),
               help="In a full site: spread the nodes over this many zones [none].")  # fmt: skip
+@click.option("--fill", default="", callback=_some(tuple(FILL_KINDS)), metavar="KIND,…",
+              help="In a full site: what to fill the nodes with [all]: "
+              f"{', '.join(FILL_KINDS)}.")  # fmt: skip
 @click.option("--events", default="", callback=_some(tuple(EVENTS | SITE_EVENTS)), metavar="KIND,…",
               help=f"Events of a strict run [all]: {', '.join(EVENTS)}. "
               f"Of a full site: {', '.join(SITE_EVENTS)}.")  # fmt: skip
@@ -169,6 +173,7 @@ def chaos(
     full_site: bool,
     node_memory: int,
     zones: int | None,
+    fill: tuple[str, ...],
     events: tuple[str, ...],
     as_json: bool,
 ) -> NoReturn:
@@ -204,6 +209,7 @@ def chaos(
             node_memory_bytes=node_memory,
             seed=seed,
             events=_site_events(events, nodes),
+            kinds=fill or tuple(FILL_KINDS),
             directory=data,
             failures=failures.absolute() if _is_given("failures") else None,
         )

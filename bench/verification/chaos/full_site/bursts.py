@@ -1,4 +1,4 @@
-"""A process of many clients. Its arguments are its name, the count of large values and the nodes.
+"""A process of many clients. Its arguments are its name and the nodes.
 
 It reads a burst's name and a node's HTTP URL from each line of its input.
 It runs that burst, and then prints the counts of the outcomes as one line of JSON.
@@ -21,7 +21,7 @@ import aiohttp
 from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError
 from .cluster import MIB
-from .data import REWRITTEN, REWRITTEN_KEYS, ROWS
+from .data import LARGE, LARGE_KEYS, REWRITTEN, REWRITTEN_KEYS, ROWS
 
 CLIENTS = 100
 HTTP_CALLERS = 75
@@ -41,9 +41,8 @@ class Refused(Exception):
 class Callers:
     """Each method that takes a number is that caller's part of a burst."""
 
-    def __init__(self, name: str, large_keys: int, clients: list[AsyncClient]) -> None:
+    def __init__(self, name: str, clients: list[AsyncClient]) -> None:
         self._name = name
-        self._large_keys = large_keys
         self._clients = clients
         self._http: aiohttp.ClientSession
 
@@ -62,7 +61,7 @@ class Callers:
         await self._clients[number].cache(REWRITTEN).set_many(ROWS)
 
     async def read(self, number: int) -> None:
-        await self._clients[number].cache("large").get(str(number % self._large_keys))
+        await self._clients[number].cache(LARGE).get(str(number % LARGE_KEYS))
 
     async def pass_message(self, number: int) -> None:
         queue = self._clients[number].queue(self._name)
@@ -81,8 +80,8 @@ class Callers:
         await self._request("PUT", f"/cache/{REWRITTEN}/{number % REWRITTEN_KEYS}", data=BODY)
 
     async def download(self, number: int) -> None:
-        cache = "large" if number < self._large_keys else REWRITTEN
-        key = number if number < self._large_keys else number % REWRITTEN_KEYS
+        cache = LARGE if number < LARGE_KEYS else REWRITTEN
+        key = number if number < LARGE_KEYS else number % REWRITTEN_KEYS
         await self._request("GET", f"/cache/{cache}/{key}")
 
     async def receive(self, number: int) -> None:
@@ -140,7 +139,7 @@ async def _outcome(call: Awaitable[object]) -> str:
     return OK
 
 
-async def main(name: str, large_keys: int, endpoints: list[str]) -> None:
+async def main(name: str, endpoints: list[str]) -> None:
     async with contextlib.AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(AsyncClient(endpoints, timeout=TIMEOUT_S))
@@ -148,7 +147,7 @@ async def main(name: str, large_keys: int, endpoints: list[str]) -> None:
         ]
         # Nobody reads the subscription, so it drops its oldest messages.
         await stack.enter_async_context(clients[0].topic("news").subscribe(max_length=2))
-        callers = Callers(name, large_keys, clients)
+        callers = Callers(name, clients)
         print("{}", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             burst, url = line.split()
@@ -158,4 +157,4 @@ async def main(name: str, large_keys: int, endpoints: list[str]) -> None:
 if __name__ == "__main__":
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
-    asyncio.run(main(sys.argv[1], int(sys.argv[2]), sys.argv[3:]))
+    asyncio.run(main(sys.argv[1], sys.argv[2:]))

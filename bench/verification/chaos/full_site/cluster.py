@@ -9,7 +9,9 @@ from typing import Any
 
 from .....nodes.admin.administration import Administration
 from .....nodes.local.launcher import NODE, Launcher, NodeNotRunning
+from .....protocols.limits.catalog import MEMORY
 from ..observed import WAIT_S, ObservedCluster
+from . import records
 
 MIB = 1 << 20
 REPAIR_AFTER_S = 20
@@ -34,7 +36,10 @@ class ZonedLauncher(Launcher):
 
 
 class CappedCluster(ObservedCluster):
-    """A local cluster with a cap on each node's memory. A fault has taken the node `down`."""
+    """A local cluster with the plugin `records`, and a cap on each node's memory.
+
+    A fault has taken the node `down`.
+    """
 
     def __init__(self, nodes: int, zones: int, cap_bytes: int, directory: Path | None) -> None:
         super().__init__(nodes, env={"COTERIE_REPAIR_AFTER": str(REPAIR_AFTER_S)})
@@ -77,10 +82,10 @@ class CappedCluster(ObservedCluster):
         """The files of a node's log, oldest first."""
         return sorted(path.name for path in (self.home(index) / "log").glob("*.wal"))
 
-    def used_ratio(self, *limits: str) -> float:
-        """The largest part of any of these shared limits that a node uses."""
+    def memory_ratio(self) -> float:
+        """The largest part of its memory limit that a node uses. Above 1, it has no reserve."""
         rows = [row for status in self.statuses().values() for row in status["process"]["limits"]]
-        ratios = [row["used"] / row["most"] for row in rows if row["limit"] in limits]
+        ratios = [row["used"] / row["most"] for row in rows if row["limit"] == MEMORY.name]
         return float(max(ratios, default=0))
 
     def _new_launch(self) -> Launcher:
@@ -89,6 +94,7 @@ class CappedCluster(ObservedCluster):
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self._parent)).absolute()
         plans = [self._next_plan(number) for number in range(1, self._nodes + 1)]
         program = ("-c", CAP, str(self._cap_bytes), *NODE)
-        launcher = ZonedLauncher(plans, directory, env=self._env, remove=True, program=program)
+        env = {**self._env, "PYTHONPATH": records.install(directory / "plugins")}
+        launcher = ZonedLauncher(plans, directory, env=env, remove=True, program=program)
         launcher.zones = self._zones
         return launcher

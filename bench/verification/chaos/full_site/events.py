@@ -11,13 +11,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
-from .....clients.errors import CoterieError
+from .....clients.errors import CoterieError, Full
 from .....clients.sync import Client
 from .....nodes.local.launcher import NODE, environment
 from ..observed import WAIT_S
 from ..testbed import Broken, wait_until
 from .cluster import MIB, REPAIR_AFTER_S, CappedCluster
-from .data import JOBS, REWRITTEN, REWRITTEN_KEYS
+from .data import JOB_BYTES, JOBS, JOBS_GROUP, KEY_IN_JOBS_GROUP, REWRITTEN, REWRITTEN_KEYS
 from .load import Load
 
 PATIENCE_S = 600.0
@@ -27,17 +27,15 @@ POLL_S = 0.5
 BRIEF_S = (2.0, 6.0)
 LARGE_RESPONSES = ("reads", "messages", "topics", "downloads")
 
-JOB_BYTES = 200_000
 TAIL_STEPS = 100
 """This many jobs exceed the 16 MiB of a partition's log that a leader may keep in memory."""
 
 
 class Operator:
-    """`step` says what the run is doing. `jobs_group` is the partition of the long queue."""
+    """`step` says what the run is doing."""
 
     def __init__(self, cluster: CappedCluster, client: Client, load: Load, seed: int) -> None:
         self.step = "fill"
-        self.jobs_group = 0
         self._cluster = cluster
         self._client = client
         self._load = load
@@ -62,11 +60,10 @@ class Operator:
         wait_until(failure, checked, poll_s, PATIENCE_S)
 
     def settle(self) -> None:
-        """Wait until the cluster has converged, and serves small requests."""
+        """Wait until the cluster is healthy and has converged."""
         cluster = self._cluster
         self.wait("no health", lambda: "".join(map(cluster.unhealthy, cluster.indexes)))
         self.wait("no convergence", cluster.unconverged)
-        self.wait("no service", self._probe)
 
     def kill(self) -> None:
         with self._down("kill", self._cluster.kill):
@@ -82,12 +79,12 @@ class Operator:
             self._sleep(2.5 * REPAIR_AFTER_S)
 
     def force_snapshots(self) -> None:
-        """Stop a replica of the long queue, until the others have dropped the log that it needs."""
+        """Stop a replica of the long queues until the others have dropped the log that it needs."""
         cluster = self._cluster
         holders: list[int] = []
 
         def find_holders() -> str:
-            holders[:] = cluster.holders(self.jobs_group)
+            holders[:] = cluster.holders(JOBS_GROUP)
             return "" if len(holders) > 1 else "too few replicas answer"
 
         self.wait("no status", find_holders)
@@ -159,10 +156,14 @@ class Operator:
         cluster.bring_back(index)
 
     def _pass_job(self) -> str:
-        """Add to the log of the long queue. The job's priority takes it past the stored ones."""
+        """Add to the log of the long queues. The job's priority takes it past the stored ones."""
         jobs = self._client.queue(JOBS)
-        jobs.put(bytes(JOB_BYTES), priority=1, timeout=WAIT_S)
-        jobs.get(timeout=WAIT_S).ack()
+        try:
+            jobs.put(bytes(JOB_BYTES), priority=1, timeout=WAIT_S)
+        except Full:
+            self._client.cache(REWRITTEN).set(KEY_IN_JOBS_GROUP, bytes(JOB_BYTES))
+        else:
+            jobs.get(timeout=WAIT_S).ack()
         return ""
 
     def _outgrow(self, needed: dict[int, str]) -> str:
@@ -172,14 +173,6 @@ class Operator:
                 key = self._random.randrange(REWRITTEN_KEYS)
                 self._client.cache(REWRITTEN).set(str(key), bytes(MIB))
                 return f"{self._cluster.name(index)} still has {segment}"
-        return ""
-
-    def _probe(self) -> str:
-        self._client.cache("probe").set("probe", b"probe")
-        with self._client.lock("probe", timeout=WAIT_S):
-            queue = self._client.queue("probe")
-            queue.put(b"probe", timeout=WAIT_S)
-            queue.get(timeout=WAIT_S).ack()
         return ""
 
     def _sleep(self, seconds: float) -> None:

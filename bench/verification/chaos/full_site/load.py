@@ -35,9 +35,9 @@ class Load:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    def start(self, large_keys: int) -> None:
+    def start(self) -> None:
         for number in range(PROCESSES):
-            arguments = [f"clients{number}", str(large_keys), *self._cluster.endpoints]
+            arguments = [f"clients{number}", *self._cluster.endpoints]
             with open(self._cluster.data_dir / f"clients{number}.log", "wb") as log:
                 process = subprocess.Popen(
                     [sys.executable, "-P", "-m", bursts.__name__, *arguments],

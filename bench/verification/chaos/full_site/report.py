@@ -16,15 +16,20 @@ PERMITTED = {
 
 
 class SiteReport(msgspec.Struct, kw_only=True):
-    """`result` is "clean", "violated" or "broken". `fill` has the fullest node's used ratios."""
+    """`result` is "clean", "violated" or "broken".
+
+    `fills` has the part of its memory limit that the fullest node used after each fill. `stored`
+    counts what all fills have added, and `probes` how often the small program was served.
+    """
 
     nodes: int
     node_memory_mib: int
     seed: int
     seconds: float = 0.0
     result: str = "clean"
-    fill: dict[str, float] = {}
+    fills: list[float] = []
     stored: dict[str, int] = {}
+    probes: dict[str, int] = {}
     peak_mib: dict[str, dict[str, int]] = {}
     outcomes: dict[str, dict[str, int]] = {}
     events: dict[str, int] = {}
@@ -49,9 +54,10 @@ class SiteReport(msgspec.Struct, kw_only=True):
 
     def text(self) -> str:
         site = f"{self.nodes} nodes of {self.node_memory_mib} MiB"
-        fill = {f"% {when}": round(100 * ratio) for when, ratio in self.fill.items()}
         lines = [f"{self.result}: {site}, {self.seconds / 60:.1f} minutes, seed {self.seed}"]
-        lines += [*row("fill", fill), *row("stored", self.stored)]
+        if self.fills:
+            lines.append(f"{'fills':<12}{', '.join(f'{ratio:.0%}' for ratio in self.fills)}")
+        lines += [*row("stored", self.stored), *row("probes", self.probes)]
         for node, peaks in self.peak_mib.items():
             lines += row(node, {f"MiB peak {name}": mib for name, mib in peaks.items()})
         for burst, counts in self.outcomes.items():

@@ -18,13 +18,18 @@ from .....clients.errors import CoterieError
 from ..observed import WAIT_S
 from ..testbed import Broken
 from .cluster import MIB, CappedCluster
-from .data import JOBS, Data
+from .data import Data
 from .events import EVENTS, Operator
+from .filling import Filling
+from .hoard import Hoard
 from .load import Load
 from .report import SiteReport
 
 SAMPLE_S = 0.05
 """The kernel keeps no peak of `VmData`, so the runner samples it."""
+
+REFILL_CHANCE = 0.5
+"""After each fault."""
 
 ERRORS = (Broken, CoterieError, OSError, http.client.HTTPException, subprocess.TimeoutExpired)
 
@@ -38,6 +43,7 @@ class SiteOptions(msgspec.Struct, frozen=True, kw_only=True):
     node_memory_bytes: int
     seed: int
     events: tuple[str, ...]
+    kinds: tuple[str, ...]
     directory: Path | None
     failures: Path | None
 
@@ -62,29 +68,43 @@ class SiteRun:
             return self.report
         with self._cluster, self._cluster.client(timeout=WAIT_S) as client:
             operator = Operator(self._cluster, client, self._load, self._options.seed)
-            data = Data(self._cluster, client, operator.check)
+            data = Data(self._cluster, client)
+            hoard = Hoard(self._cluster, self._options.seed, operator.check)
+            filling = Filling(
+                self._cluster, operator, hoard, self._options.kinds, self._options.seed
+            )
             broken: list[str] = []
             losses: list[str] = []
-            with self._sampling(operator), contextlib.closing(self._load):
+            with (
+                contextlib.closing(hoard),
+                self._sampling(operator),
+                contextlib.closing(self._load),
+            ):
                 try:
-                    self._fill(operator, data)
-                    operator.jobs_group = client.queue(JOBS).stats()["partition"]
-                    self._run_events(operator)
-                    losses = self._finish(operator, data)
+                    self._begin(operator, data, filling)
+                    self._run_events(operator, filling)
+                    losses = self._finish(operator, data, filling)
                 except ERRORS as error:
                     broken = self._ended() or [f'during "{operator.step}": {error}']
-            self._conclude(broken, losses)
+            self.report.stored = dict(hoard.added)
+            self.report.probes = dict(filling.probes)
+            self._conclude(broken, [*dict.fromkeys(hoard.violations), *losses])
         return self.report
 
-    def _fill(self, operator: Operator, data: Data) -> None:
-        self.report.fill["at the start"] = data.fill()
-        self.report.stored = {**data.keys, **data.messages}
-        self._say(f"the fullest node is at {self.report.fill['at the start']:.0%}")
+    def _begin(self, operator: Operator, data: Data, filling: Filling) -> None:
+        data.store()
+        self._fill(operator, filling)
         operator.step = "the load, without a fault"
-        self._load.start(data.keys["large"])
+        self._load.start()
         operator.wait("no burst", lambda: "" if any(self._load.outcomes.values()) else "none")
 
-    def _run_events(self, operator: Operator) -> None:
+    def _fill(self, operator: Operator, filling: Filling) -> None:
+        filling.fill()
+        ratio = round(self._cluster.memory_ratio(), 2)
+        self.report.fills.append(ratio)
+        self._say(f"after {operator.step}, the fullest node is at {ratio:.0%}")
+
+    def _run_events(self, operator: Operator, filling: Filling) -> None:
         """Every kind of event comes once before any repeats."""
         kinds = self._options.events
         source = random.Random(f"{self._options.seed}/order")
@@ -94,20 +114,25 @@ class SiteRun:
                 operator.wait("no burst", lambda: "" if self._load.burst else "a pause")
                 EVENTS[kind](operator)
                 operator.settle()
+                filling.serve_small_program("after a fault")
                 self.report.events[kind] = self.report.events.get(kind, 0) + 1
                 self._say(f"healed: {operator.step}")
                 if time.monotonic() > deadline:
                     return
+                if source.random() < REFILL_CHANCE:
+                    filling.free_part()
+                    self._fill(operator, filling)
 
-    def _finish(self, operator: Operator, data: Data) -> list[str]:
-        """Give each burst time to succeed, end the load, and return the losses of data."""
+    def _finish(self, operator: Operator, data: Data, filling: Filling) -> list[str]:
+        """Free the site, give each burst time to succeed, and return the losses of data."""
+        filling.free_all()
         outcomes = self._load.outcomes
         operator.step = "the load, after the last fault"
         operator.wait("no success", lambda: ", ".join(b for b in outcomes if not outcomes[b]["ok"]))
         self._load.close()
         operator.step = "the final checks"
         operator.settle()
-        self.report.fill["at the end"] = data.used_ratio()
+        filling.serve_small_program("at the end")
         losses = data.losses()
         operator.check()
         return losses
