@@ -6,14 +6,14 @@ indexes are derived, and have the same order on every replica.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, TypeAlias
 
 import msgspec
 
 from ..limits.names import Prefixes
 from ..plugin import ClientId, SessionId
-from ..replica.snapshot import cut
+from ..replica.snapshot import SharedNumbers, copy_items, cut
 from .fences import Fences
 from .kept_events import KeptEvents
 
@@ -87,11 +87,13 @@ class PrimitiveStore:
         self.pending: dict[Key, None] = {}
         """Primitives with more due waits than one command could wake. Not replicated: a restored
         replica may list more."""
+        self._restored_keys: dict[Key, Key] = {}
+        """Lets all records of a primitive share one name, as they did before the snapshot."""
 
     def release(self) -> list[Any]:
         return [
             self.primitives, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
-            self.fences.tokens, self.durable_events, self.kept_events.names,
+            self.fences.tokens, self.durable_events, self.kept_events.names, self._restored_keys,
         ]  # fmt: skip
 
     def stays_set(self, event: str) -> bool:
@@ -196,32 +198,35 @@ class PrimitiveStore:
 
     # Snapshots
 
-    def parts(self) -> list[Sequence[object]]:
+    def parts(self) -> list[Iterable[object]]:
         """A shallow copy of the state: primitives, uses, rows and so on."""
+        uses = [(session, list(keys)) for session, keys in self.uses.items()]
         return [
             list(self.primitives.values()),
-            [(session, *key) for session, keys in self.uses.items() for key in keys],
+            ((session, *key) for session, keys in uses for key in keys),
             [row for rows in self.rows.values() for row in rows.values()],
-            list(self.fences.tokens.items()),
-            list(self.durable_events.items()),
-            list(self.fences.deleted.items()),
-            list(self.fences.floors.items()),
+            copy_items(self.fences.tokens),
+            copy_items(self.durable_events),
+            copy_items(self.fences.deleted),
+            copy_items(self.fences.floors),
             list(self.kept_events.names),
         ]
 
     def restore(self, chunk: bytes) -> None:
         """Load the next snapshot chunk."""
         part, rows = msgspec.msgpack.decode(chunk)
+        numbers = SharedNumbers()
         for row in rows:
             if part == _PRIMITIVES:
                 primitive = Primitive(*row)
-                self.primitives[primitive.kind, primitive.name] = primitive
+                key = (primitive.kind, primitive.name)
+                self.primitives[key] = primitive
+                self._restored_keys[key] = key
             elif part == _USES:
                 session, kind, name = row
-                self.uses.setdefault(session, {})[kind, name] = 0
+                self.uses.setdefault(session, {})[self._shared_key(kind, name)] = 0
             elif part == _ROWS:
-                number, session = row[:2]
-                self.rows.setdefault(session, {})[number] = Row(*row)
+                self._restore_row(Row(*row), numbers)
             elif part == _FENCES:
                 self.fences.record(*row)
             elif part == _DELETED_FENCES:
@@ -229,12 +234,30 @@ class PrimitiveStore:
             elif part == _FLOORS:
                 self.fences.floors[row[0]] = row[1]
             elif part == _KEPT_EVENTS:
-                self.kept_events.use(row)
+                self.kept_events.use(self._shared_name(EVENT, row))
             else:
-                self.set_durable(row[0])
+                self.set_durable(self._shared_name(EVENT, row[0]))
+
+    def _restore_row(self, row: Row, numbers: SharedNumbers) -> None:
+        row = msgspec.structs.replace(
+            row,
+            number=numbers[row.number],
+            session=numbers[row.session],
+            client=numbers[row.client],
+            name=self._shared_name(row.kind, row.name),
+            token=numbers[row.token],
+        )
+        self.rows.setdefault(row.session, {})[row.number] = row
+
+    def _shared_key(self, kind: int, name: str) -> Key:
+        return self._restored_keys.get((kind, name), (kind, name))
+
+    def _shared_name(self, kind: int, name: str) -> str:
+        return self._shared_key(kind, name)[1]
 
     def finish_restore(self) -> None:
         """Build the indexes after the last chunk."""
+        self._restored_keys = {}
         for session, keys in self.uses.items():
             for key in keys:
                 self.users.setdefault(key, {})[session] = None
@@ -248,7 +271,7 @@ class PrimitiveStore:
                 self.pending[key] = None
 
 
-def chunks_of(parts: list[Sequence[object]]) -> Iterable[bytes]:
+def chunks_of(parts: list[Iterable[object]]) -> Iterable[bytes]:
     """Encode the state. A restored store encodes to identical chunks."""
     for part, rows in enumerate(parts):
         for taken in cut(rows):

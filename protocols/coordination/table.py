@@ -300,7 +300,7 @@ class CoordinationTable:
         fresh.finish_restore()
         for name in ("primitives", "rows", "uses", "users", "queues", "held"):
             assert getattr(self.store, name) == getattr(fresh, name), name
-        assert store.parts() == fresh.parts()
+        assert list(map(list, store.parts())) == list(map(list, fresh.parts()))
         assert store.fences.prefixes.counts == fresh.fences.prefixes.counts
         assert store.durable_prefixes.counts == fresh.durable_prefixes.counts
         assert store.durable_events == fresh.durable_events

@@ -309,7 +309,7 @@ class ClaimIndex:
         named = {claim.owner: None for claim in self._unindexed if claim.owner}
         self._unsorted, self._unindexed = {}, []
         upgrades: list[Claim] = []
-        for _, claim in sorted(unindexed.items()):
+        for claim in sorted(unindexed.values(), key=lambda claim: claim.number):
             if claim.refs:
                 self.add_once(claim)
             if claim.upgrade:

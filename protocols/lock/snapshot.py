@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from ..plugin import SessionId
-from ..replica.snapshot import cut
+from ..replica.snapshot import SharedNumbers, copy_items, cut
 from .claims import Claim, ClaimIndex, Transaction
 from .deferrals import Deferrals
 from .events import EventLog
@@ -26,7 +26,7 @@ def capture(
     """Capture the state now and encode it lazily."""
     claims, transactions = index.share()
     scalars = (events.revision, resolver.detection)
-    deferred = list(deferrals.until.items())
+    deferred = copy_items(deferrals.until)
     chunks = _encode(scalars, deferred, claims, transactions, index.request_ids.copy())
 
     def shared() -> Iterator[bytes]:
@@ -43,15 +43,15 @@ def capture(
 
 def _encode(
     scalars: tuple[int, int],
-    deferred: list[tuple[str, int]],
+    deferred: Iterator[tuple[str, int]],
     claims: list[tuple[SessionId, dict[int, Claim]]],
     transactions: list[Transaction],
     request_ids: dict[int, bytes],
 ) -> Iterator[bytes]:
     encode = msgspec.msgpack.encode
     yield encode((_SCALARS, scalars))
-    for start in range(0, len(deferred), ROWS_MAX):
-        yield encode((_DEFERRED, deferred[start : start + ROWS_MAX]))
+    while deadlines := list(islice(deferred, ROWS_MAX)):
+        yield encode((_DEFERRED, deadlines))
     rows: list[tuple[SessionId, list[Claim]]] = []
     size = 0
     for session, held in claims:
@@ -87,10 +87,24 @@ def restore(
     elif kind == _DEFERRED:
         deferrals.until.update(rows)
     elif kind == _CLAIMS:
+        numbers = SharedNumbers()
         for session, fields in rows:
-            index.restore_claims(session, msgspec.convert(fields, list[Claim]))
+            claims = msgspec.convert(fields, list[Claim])
+            index.restore_claims(session, [_sharing(claim, numbers) for claim in claims])
     elif kind == _REQUEST_IDS:
         index.request_ids.update(rows)
     else:
         for transaction in msgspec.convert(rows, list[Transaction]):
             index.put_transaction(transaction)
+
+
+def _sharing(claim: Claim, numbers: SharedNumbers) -> Claim:
+    return msgspec.structs.replace(
+        claim,
+        session=numbers[claim.session],
+        client=numbers[claim.client],
+        owner=numbers[claim.owner],
+        lock_delay_us=numbers[claim.lock_delay_us],
+        token=claim.number if claim.token == claim.number else claim.token,
+        group=numbers[claim.group],
+    )

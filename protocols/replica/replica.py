@@ -269,9 +269,10 @@ class Replica:
             clock_mark=self.clock_mark,
             fingerprints=tuple(self.hosting.logged_code.items()),
         )
+        empty: dict[int, Result] = {}  # One for all idle sessions, which can be 100,000.
         windows = [
-            (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
-            for key, w in self.windows.items()
+            Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy() or empty)
+            for w in self.windows.values()
         ]
         if to_compare and moment.supports(rules.REMOVABLE_PLUGINS):
             # A stored failure names no plugin. A replica that skipped the operation, or runs other
@@ -283,11 +284,11 @@ class Replica:
                     return True
                 return bool(all_failures) and not self.codec.owner(response)
 
-            _drop_responses((window for _, window in windows), is_ignored)
+            _drop_responses(windows, is_ignored)
         keyed = [name for name in self.keyed.tables if not (to_compare and is_removable(name))]
         sections: list[Section] = [
             (BODIES, bodies),
-            (WINDOWS, self.codec.encode_windows(windows)),
+            (WINDOWS, self.codec.encode_windows(zip(list(self.windows), windows, strict=True))),
             (KEYS, self.keyed.snapshot(keyed)),
         ]
         for name, machine in self.machines.items():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeVar
 
 import msgpack  # type: ignore[import-untyped]
@@ -38,6 +38,8 @@ CHUNK_ROWS, CHUNK_BYTES = 1_000, 64 * 1024
 
 Section = tuple[str, Iterable[bytes]]
 Row = TypeVar("Row")
+K = TypeVar("K")
+V = TypeVar("V")
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -59,16 +61,35 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Of the plugins' code (`plugin_hosting/checksums.py`). No section, for the same reason."""
 
 
-def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+def cut(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Split rows into chunks of at most 1,000 rows and about 64 KiB."""
-    first = size = 0
-    for position, row in enumerate(rows):
+    chunk: list[Row] = []
+    size = 0
+    for row in rows:
+        chunk.append(row)
         size += len(msgspec.msgpack.encode(row))
-        if size >= CHUNK_BYTES or position + 1 - first == CHUNK_ROWS:
-            yield rows[first : position + 1]
-            first, size = position + 1, 0
-    if first < len(rows):
-        yield rows[first:]
+        if size >= CHUNK_BYTES or len(chunk) == CHUNK_ROWS:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk
+
+
+def copy_items(table: Mapping[K, V]) -> Iterator[tuple[K, V]]:
+    """The present items of a table. A list of them would take four times the memory."""
+    return zip(list(table), list(table.values()), strict=True)
+
+
+class SharedNumbers(dict[int, int]):
+    """Gives equal numbers one object.
+
+    The records of one operation share its session, client and number. Decoding makes an object
+    for each, so a restored state would be larger than the one that the node has admitted.
+    """
+
+    def __missing__(self, number: int) -> int:
+        self[number] = number
+        return number
 
 
 class DamagedSnapshot(Exception):

@@ -209,7 +209,7 @@ def locks(table):
 
 def primitives(table):
     """Everything but the order of last use."""
-    _, uses, *rest = table.store.parts()
+    _, uses, *rest = map(list, table.store.parts())
     return dict(table.store.primitives), sorted(uses), rest
 
 
