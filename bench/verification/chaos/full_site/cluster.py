@@ -9,12 +9,16 @@ from typing import Any
 
 from .....nodes.admin.administration import Administration
 from .....nodes.local.launcher import NODE, Launcher, NodeNotRunning
-from .....protocols.limits.catalog import MEMORY
+from .....nodes.memory.budget import RESERVE_DIVISOR
+from .....protocols.limits.catalog import MEMORY, RESERVE_MAX
 from ..observed import WAIT_S, ObservedCluster
 from . import records
 
 MIB = 1 << 20
 REPAIR_AFTER_S = 20
+
+USABLE_SHARE = 0.75
+"""A node finds at least this much of its cap available."""
 
 CAP = """
 import os, resource, sys
@@ -83,10 +87,17 @@ class CappedCluster(ObservedCluster):
         return sorted(path.name for path in (self.home(index) / "log").glob("*.wal"))
 
     def memory_ratio(self) -> float:
-        """The largest part of its memory limit that a node uses. Above 1, it has no reserve."""
+        """The largest part of its memory limit that a node uses. Its reserve comes on top."""
+        return max((used / most for used, most in self._memory_uses()), default=0.0)
+
+    def may_be_exhausted(self) -> bool:
+        """Whether a node may have used up its reserve, whose exact size it does not report."""
+        least = min(USABLE_SHARE * self._cap_bytes / RESERVE_DIVISOR, RESERVE_MAX)
+        return any(used > most + least for used, most in self._memory_uses())
+
+    def _memory_uses(self) -> list[tuple[int, int]]:
         rows = [row for status in self.statuses().values() for row in status["process"]["limits"]]
-        ratios = [row["used"] / row["most"] for row in rows if row["limit"] == MEMORY.name]
-        return float(max(ratios, default=0))
+        return [(row["used"], row["most"]) for row in rows if row["limit"] == MEMORY.name]
 
     def _new_launch(self) -> Launcher:
         if self._parent is not None:

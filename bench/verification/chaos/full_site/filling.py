@@ -62,7 +62,7 @@ class Filling:
 
     def serve_small_program(self, when: str) -> None:
         """It may be refused only while a node has used up its reserve."""
-        freed = self._make_room("no service", _small_program, self._is_exhausted)
+        freed = self._make_room("no service", _small_program, self._cluster.may_be_exhausted)
         self.probes["after a release" if freed else when] += 1
 
     def _free(self, part: float) -> None:
@@ -91,9 +91,6 @@ class Filling:
 
         self._operator.wait(failure, attempt)
         return self._hoard.batches < before
-
-    def _is_exhausted(self) -> bool:
-        return self._cluster.memory_ratio() > 1
 
 
 def _small_program(client: Client) -> None:

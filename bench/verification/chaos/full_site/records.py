@@ -24,6 +24,10 @@ from .....protocols.traits import Returns, declare
 
 PLUGIN = "records"
 
+ENTRY_POINTS = f"[coterie.protocols]\n{PLUGIN} = coterie_records:Records\n"
+MODULE = f"import {__name__} as base\nclass Records(base.Records): pass\n"
+"""A node hashes all of its plugin's top-level package, which must not be all of coterie."""
+
 
 class Found(Result, frozen=True, tag=0):
     """The size of the record, or 0 if there is none."""
@@ -87,7 +91,7 @@ def install(directory: Path) -> str:
     info = directory / "coterie_records-1.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: coterie-records\nVersion: 1\n")
-    entry_point = f"{PLUGIN} = {__name__}:{Records.__name__}"
-    (info / "entry_points.txt").write_text(f"[coterie.protocols]\n{entry_point}\n")
+    (info / "entry_points.txt").write_text(ENTRY_POINTS)
+    (directory / "coterie_records.py").write_text(MODULE)
     sys.path.append(str(directory))
     return os.pathsep.join(filter(None, [str(directory), os.environ.get("PYTHONPATH")]))
