@@ -56,6 +56,25 @@ def test_a_renamed_test_does_not_leave_its_part(everything):
     assert unused_patterns(tables, list(map(tiers.mirrored, everything))) == []
 
 
+def test_the_list_of_long_tests_names_only_tests_that_exist(root):
+    def exists(entry):
+        file, _, name = entry.partition("::")
+        path = root / "tests" / file
+        return path.exists() and (not name or f"def {name}(" in path.read_text())
+
+    assert [entry for entry in tiers.LONG if not exists(entry)] == []
+
+
+def test_brief_runs_take_one_case_each_and_together_reach_all(monkeypatch):
+    monkeypatch.setattr(tiers, "LONG", ["long.py", "a.py::test_long"])
+    cases = {f"tests/a.py::test_table[{row}]" for row in range(5)}
+    plain = "tests/a.py::test_long_name"
+    tests = [*sorted(cases), plain, "tests/a.py::test_long[1]", "tests/long.py::test_any"]
+    runs = [tiers.brief(tests, f"commit {number}") for number in range(40)]
+    assert all(len(run) == 2 and plain in run for run in runs)
+    assert set().union(*runs) == {*cases, plain}
+
+
 def test_a_renamed_source_file_does_not_leave_its_part(root):
     files = output(root, "git", "ls-files", "--cached", "--others", "--exclude-standard").split()
     assert unused_patterns([part.covers for part in tiers.PARTS.values()], files) == []

@@ -1,15 +1,19 @@
 """Assigns each test to one part of the suite, and says which source files each part covers.
 
-Plain `pytest` runs `quick`, and `.ci/run` adds `gate`. `.ci/change` adds each part that covers a
-changed file. `.ci/full` runs all parts, also `release`, which no change selects.
+Plain `pytest` runs `quick`, and `.ci/run` adds `gate`. `.ci/change` adds a brief run of each
+part that covers a changed file. `.ci/full` runs all parts whole, also `release`, which no change
+selects.
 
 A pattern matches the start of a path, or with `::` of a test's id. Only `*` is special.
 The paths of tests begin below `tests/`.
 """
 
 import re
+from collections import defaultdict
 from functools import cache
+from pathlib import Path
 from typing import NamedTuple
+from zlib import crc32
 
 
 class Part(NamedTuple):
@@ -67,6 +71,9 @@ RUN_APART = """
 """
 """Slow tests that need quiet cores or another environment. `--part` leaves them out, and their
 part runs them by name."""
+
+LONG = Path(__file__).with_name("long_tests.txt").read_text(encoding="utf-8").split()
+"""Files and tests that `.ci/change` leaves to `.ci/full`. One case takes ten seconds or more."""
 
 SOURCE = "__init__.py __main__.py bus/ clients/ nodes/ protocols/"
 
@@ -174,6 +181,22 @@ def part_of(test: str, *, slow: bool) -> str:
     if matches(SLOW_IN_THE_GATE, test):
         return "gate"
     return next((name for name, part in PARTS.items() if matches(part.tests, file)), "gate")
+
+
+def brief(tests: list[str], commit: str) -> set[str]:
+    """One case of each test that is not long. Other commits select other cases."""
+    cases = defaultdict(list)
+    for test in tests:
+        cases[test.partition("[")[0]].append(test)
+    return {
+        its[crc32(f"{commit} {function}".encode()) % len(its)]
+        for function, its in cases.items()
+        if not is_long(function.removeprefix("tests/"))
+    }
+
+
+def is_long(function: str) -> bool:
+    return function in LONG or function.partition("::")[0] in LONG
 
 
 def parts_in(file: str, text: str) -> set[str]:
