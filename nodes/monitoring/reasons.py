@@ -305,7 +305,7 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
     if is_for_queues:
         parts.append(f"long ones refuse puts from {threshold}")
     if use.limit == MEMORY.name and use.used > use.most:
-        parts.append("the cluster refuses new state, apart from that of small users")
+        parts.append("the cluster refuses new state, and keeps only a reserve for small users")
     if use.limit == MEMORY.name and use.detail:
         parts.append(f"the node has {use.detail}")
     if use.share:

@@ -7,7 +7,8 @@ import socket
 from importlib import import_module
 
 from ..descriptors import with_descriptors
-from ..memory.buffers import Buffers
+from ..memory.budget import MemoryBudget
+from ..memory.upkeep import SMALL_NODE_BYTES
 from .loading import LoadedNode
 from .network import Network
 from .status import StatusReporter
@@ -17,13 +18,15 @@ async def serve_http(
     node: LoadedNode,
     network: Network,
     reporter: StatusReporter,
-    buffers: Buffers,
+    budget: MemoryBudget,
     stopped: asyncio.Future[int],
 ) -> int:
     """Serve HTTP, if the node has a port for it, until the node stops. Return its exit code."""
-    if network.http is not None and node.configuration.parent_pipe is not None:
+    is_local = node.configuration.parent_pipe is not None
+    if network.http is not None and is_local and budget.available >= SMALL_NODE_BYTES:
         # A node of a local cluster waits, because the gateway's imports are over a third of its
         # start-up. Others load it at once: their package may be upgraded on disk while they run.
+        # So does a small node, because the gateway would not fit into it once it is full.
         await _await_connection(network.http, stopped)
     if network.http is None or stopped.done():
         return await stopped
@@ -42,7 +45,7 @@ async def serve_http(
         node.plugins,
         health_status=reporter.health_status,
         refresh_status=network.census.refresh,
-        buffers=buffers,
+        buffers=budget.buffers,
     )
     return int(await serving)
 

@@ -183,8 +183,8 @@ class NodeProcess:
                 insecure=self.configuration.insecure,
             )
             self._reporter.changes.begin()
-            node, buffers = self._node, self._budget.buffers
-            return await serve_http(node, self._network, self._reporter, buffers, self._stopped)
+            node, budget = self._node, self._budget
+            return await serve_http(node, self._network, self._reporter, budget, self._stopped)
         finally:
             collector.end()
             await self._store.close()
