@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ..plugin import CONTROL
 from ..records import GroupId, NodeId
 from .messages import Capacity, RoomReport, Size
@@ -22,6 +24,10 @@ FULLEST = 0.9
 
 TOLERANCE = 0.03
 """Equal machines have slightly different limits."""
+
+MEMORY_SPREAD_BYTES, MEMORY_SPREAD_DIVISOR = 16 << 20, 6
+"""A process limit leaves equal nodes different amounts of memory, by what each has mapped. On a
+small node that is more than `TOLERANCE`. The smaller of these two bounds counts."""
 
 GIVE_UP_MARGIN = 0.06
 """A move under way is given up once the data has grown by this much more than a start allows."""
@@ -69,7 +75,7 @@ class Occupancy:
         groups = list(groups)
         used = self._used(groups)
         theirs = [
-            self._ratios(giver)
+            self._ratios(giver, self.reports[node].capacity)
             for giver in givers
             if giver in self.reports and all(group in self.held.get(giver, ()) for group in groups)
         ]
@@ -88,10 +94,18 @@ class Occupancy:
         other = sum(size.other for size in sizes)
         return queues + caches, queues, caches, disk, queues + caches + other
 
-    def _ratios(self, node: NodeId) -> list[float]:
-        used = self._used(self.held.get(node, ()))
-        limits = _limits(self.reports[node].capacity)
+    def _ratios(self, giver: NodeId, taker: Capacity) -> list[float]:
+        """How full the giver is. With about the taker's memory, it counts as having the same."""
+        used = self._used(self.held.get(giver, ()))
+        own = self.reports[giver].capacity
+        pool, memory = _level(own.pool, taker.pool), _level(own.memory, taker.memory)
+        limits = _limits(replace(own, pool=pool, memory=memory))
         return [part / limit if limit else 0.0 for part, limit in zip(used, limits, strict=True)]
+
+
+def _level(givers: int, takers: int) -> int:
+    spread = min(MEMORY_SPREAD_BYTES, givers // MEMORY_SPREAD_DIVISOR)
+    return takers if givers - spread <= takers < givers else givers
 
 
 def _limits(capacity: Capacity) -> tuple[int, ...]:

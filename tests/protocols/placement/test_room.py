@@ -91,6 +91,13 @@ def test_a_new_machine_replaces_a_full_one_however_each_divides_its_memory():
     assert plan((tuple("abd"),), rows, "c", found).places == [Place(1, tuple("abd"))]
 
 
+@pytest.mark.parametrize(("mib", "fits"), [(107, True), (95, False)])
+def test_a_full_node_is_replaced_by_one_that_finds_slightly_less_memory(mib, fits):
+    old, new = Capacity(memory=119 << 20), Capacity(memory=mib << 20)
+    found = planned([placed(1, "abc")], ["abd"], [Size(other=120 << 20)], a=old, b=old, d=new)
+    assert bool(found.places) == fits
+
+
 def test_survivors_do_not_lift_each_other_past_their_limits():
     rows = [placed(1, "abc"), placed(2, "abd"), placed(3, "bcd"), placed(4, "acd")]
     sizes = [Size(caches=300), Size(caches=300), Size(caches=300), Size(caches=20)]
