@@ -85,6 +85,10 @@ class Allowances:
     incoming_snapshots: Allowance = field(default_factory=Allowance)
     """They replace the state of their replicas, so this has no limit."""
 
+    # What a node must be able to take on top
+    plugin_snapshots: Allowance = field(default_factory=Allowance)
+    """A plugin chooses the size of its snapshot's chunks, so this has no limit."""
+
     # The entries that a restart holds
     least_replay: Allowance = field(default_factory=Allowance)
     """What they may take in any case. A restart replays the log before it uses the buffers."""

@@ -160,7 +160,9 @@ def assemble(
         connection_age_s,
     )
     bodies = BodyService(store)
-    hosted: NodePlugins = NodePlugins(RaftPort(raft), allowances.plugin_outlines)
+    hosted: NodePlugins = NodePlugins(
+        RaftPort(raft), allowances.plugin_outlines, allowances.plugin_snapshots
+    )
     engine: Engine = Engine(
         identity,
         plugins,

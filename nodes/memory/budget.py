@@ -201,7 +201,10 @@ class MemoryBudget:
         passing = self.buffered_bytes() - self.buffers.lasting_bytes()
         self._uncounted = self._meter.uncounted(counted + passing, int(available * RESIDENT_SHARE))
         reserve = min(available // RESERVE_DIVISOR, RESERVE_MAX)
-        self.use = MemoryUse(counted + self._uncounted, state_limit(available), reserve)
+        # Large chunks fit only if the node holds less.
+        for_snapshots = max(0, self.allowances.plugin_snapshots.used() - sum(LEAST) // 2)
+        used = counted + self._uncounted + for_snapshots
+        self.use = MemoryUse(used, state_limit(available), reserve)
         self._peak_used = max(self._peak_used, self.use.used)
 
     def _volatile_limit(self) -> int:

@@ -87,15 +87,16 @@ class Instance:
         self.where = "restore"
         stored = blake2b()
         again = blake2b()
-        size = 0
+        size = largest_chunk = 0
         for chunk in chunks:
             self.machine.restore(chunk)
             stored.update(chunk)
             size += len(chunk)
+            largest_chunk = max(largest_chunk, len(chunk))
             yield
         self.where = "restored"
         self.machine.restored()
-        self.state_size.on_restored(size, self.size())
+        self.state_size.on_saved(size, self.size(), largest_chunk)
         # No later entry may show that edited code has lost a part of the snapshot.
         if self.history.is_edited():
             for chunk in self.chunks():
@@ -108,10 +109,14 @@ class Instance:
         """Capture the machine's state now."""
         if self.machine is None:
             return iter(())
-        chunks = iter(self.machine.snapshot())
+        captured = self.machine.snapshot()
+        chunks = iter(captured)
         # A generator reads the state only when it runs, which would be at a later entry.
-        early = list(chunks if isgeneratorfunction(self.machine.snapshot) else islice(chunks, 1))
-        return self.state_size.measure(map(_checked_chunk, chain(early, chunks)), self.size())
+        is_generator = isgeneratorfunction(self.machine.snapshot)
+        early = list(chunks if is_generator else islice(chunks, 1))
+        checked = map(_checked_chunk, chain(early, chunks))
+        is_lazy = chunks is captured and not is_generator
+        return self.state_size.measure(checked, self.size(), is_lazy)
 
     def ask(self, method: str, call: Callable[[], Any]) -> int:
         """An estimate of the machine's, which the node can do without."""

@@ -6,9 +6,17 @@ count each overwrite again. So the estimate is the smaller of two upper bounds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from ..hooks import RECORD_BYTES
+
+CHUNK_COPIES = 3
+"""A node holds so many while it saves or loads a chunk."""
+
+CHUNK_ROWS = 1_000
+"""Assumed until a snapshot has shown the size of the chunks."""
+
+SMALL_BYTES = 4 << 20
 
 
 class StateSize:
@@ -23,25 +31,32 @@ class StateSize:
         """The part of `_applied_bytes` that the last snapshot includes."""
         self._largest_bytes = 0
         """No later operation was larger."""
+        self._copied_part: float | None = None
+        """What the last snapshot held in memory at once, as a multiple of its size."""
 
     def on_applied(self, size: int) -> None:
         self._applied_bytes += size
         if size > self._largest_bytes:
             self._largest_bytes = size
 
-    def on_restored(self, size: int, rows: int) -> None:
+    def on_saved(self, size: int, rows: int, largest_chunk: int) -> None:
         self._saved_bytes, self._saved_rows = size, rows
+        self._copied_part = CHUNK_COPIES * largest_chunk / size if size else None
 
-    def measure(self, chunks: Iterable[bytes], rows: int) -> Iterator[bytes]:
-        """Pass on the chunks of a snapshot that was captured just now."""
+    def measure(self, chunks: Iterable[bytes], rows: int, is_lazy: bool) -> Iterator[bytes]:
+        """Pass on the chunks of a snapshot that was captured just now. Unless it `is_lazy`, they
+        are all in memory at once."""
         included_bytes = self._applied_bytes
 
         def measured() -> Iterator[bytes]:
-            size = 0
+            size = largest_chunk = 0
             for chunk in chunks:
                 size += len(chunk)
+                largest_chunk = max(largest_chunk, len(chunk))
                 yield chunk
-            self._saved_bytes, self._saved_rows = size, rows
+            self.on_saved(size, rows, largest_chunk)
+            if self._copied_part is not None and not is_lazy:
+                self._copied_part = max(self._copied_part, 1.0)
             self._included_bytes = max(self._included_bytes, included_bytes)
             self._largest_bytes = min(self._largest_bytes, self._unsaved_bytes())
 
@@ -49,9 +64,20 @@ class StateSize:
 
     def estimate(self, rows: int) -> int:
         """The bytes of the machine, which now has so many rows."""
+        return self._encoded_bytes(rows) + rows * RECORD_BYTES
+
+    def snapshot_bytes(self, count_rows: Callable[[], int]) -> int:
+        """The further memory that saving or loading the machine takes, unless it is small."""
+        if self._saved_bytes + self._unsaved_bytes() < SMALL_BYTES:
+            return 0
+        rows, part = count_rows(), self._copied_part
+        if part is None:
+            part = CHUNK_COPIES * min(1.0, CHUNK_ROWS / max(1, rows))
+        return int(part * self._encoded_bytes(rows))
+
+    def _encoded_bytes(self, rows: int) -> int:
         row_bytes = max(self._largest_bytes, self._saved_bytes // max(1, self._saved_rows))
-        encoded = min(self._saved_bytes + self._unsaved_bytes(), rows * row_bytes)
-        return encoded + rows * RECORD_BYTES
+        return min(self._saved_bytes + self._unsaved_bytes(), rows * row_bytes)
 
     def _unsaved_bytes(self) -> int:
         return self._applied_bytes - self._included_bytes

@@ -190,7 +190,7 @@ def test_a_snapshot_corrects_the_estimate():
     size = StateSize()
     size.on_applied(1_000_000)
     assert size.estimate(rows=2) > 1_000_000
-    chunks = size.measure([bytes(100)], rows=2)
+    chunks = size.measure([bytes(100)], rows=2, is_lazy=True)
     size.on_applied(1_000)
     list(chunks)
     assert 1_100 <= size.estimate(rows=3) < 2_000

@@ -10,6 +10,7 @@ from coterie.nodes.memory.budget import MemoryBudget, divide
 from coterie.nodes.memory.buffers import Buffers
 from coterie.nodes.memory.machine import available_bytes
 from coterie.protocols.mesi.memory import Memory
+from coterie.protocols.plugin_hosting.state_size import StateSize
 
 from support.queue_leader import Harness
 
@@ -187,6 +188,32 @@ def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     assert not use_at(short_mib).is_short and use_at(short_mib + 1).is_short
     assert not use_at(limit_mib).is_exhausted and use_at(limit_mib + 1).is_exhausted
     assert all(budget.take_update(now, activity=0) for now in (0, 2, 4)), "it may be relieved"
+
+
+def test_a_plugins_large_chunks_count_before_a_snapshot_needs_them(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
+    meter, state_size, rows = FixedMeter(), StateSize(), 60
+    budget = new_budget(meter=meter)
+    budget.allowances.plugin_snapshots.count(lambda: state_size.snapshot_bytes(lambda: rows))
+    meter.in_use = (60 + rows) * MIB
+
+    def is_short():
+        budget.update(members=1)
+        return budget.use.is_short
+
+    def save(chunk_rows, is_lazy=True):
+        chunks = [bytes(chunk_rows * MIB)] * (rows // chunk_rows)
+        list(state_size.measure(chunks, rows, is_lazy))
+
+    for _ in range(rows):
+        state_size.on_applied(MIB)
+    assert is_short(), "all rows may be in one chunk"
+    save(chunk_rows=1)
+    assert not is_short() and budget.use.used == meter.in_use
+    save(chunk_rows=1, is_lazy=False)
+    assert not is_short() and budget.use.used == meter.in_use + 25 * MIB
+    save(chunk_rows=rows)
+    assert is_short()
 
 
 def test_volatile_values_give_way_before_the_node_is_short(monkeypatch):
