@@ -329,20 +329,19 @@ class Replica:
             self.body_files.add(file)
 
     def unloadable(self) -> list[str]:
-        """The machines of group 0 that have records, and that a follower can do without."""
-        return [
-            name
-            for name, machine in self.machines.items()
-            if hook(machine, MachineHooks.may_unload)() and machine.size()
-        ]
+        """The machines of group 0 that a follower can do without. Empty if they have no records."""
+        machines = self.machines
+        names = [name for name in machines if hook(machines[name], MachineHooks.may_unload)()]
+        return names if any(machines[name].size() for name in names) else []
 
     def swap_unloadable(self, empty: Replica) -> None:
-        """Swap the `unloadable` machines for those of an empty replica."""
+        """Swap the `unloadable` machines, and the sessions' windows, for an empty replica's."""
         names = self.unloadable()
         for name in names:
             machine = self.machines[name]
             self.machines[name] = empty.machines[name]
             empty.machines[name] = machine
+        self.windows, empty.windows = empty.windows, self.windows
         self._attach([self.machines[name] for name in names])
 
     def schedule_digest(self) -> None:

@@ -93,6 +93,9 @@ class SessionTable(StateMachine):
     def attach(self, replica: Replica) -> None:
         self.replica = replica
 
+    def may_unload(self) -> bool:
+        return True
+
     def release(self) -> list[Any]:
         return [self.sessions, self.by_client, self._heap, self._apply]
 

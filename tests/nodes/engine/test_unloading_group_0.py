@@ -1,4 +1,4 @@
-"""Group 0 frees its locks before it takes a snapshot in, and keeps what every node reads."""
+"""Group 0 frees its sessions and locks before it takes a snapshot in, and keeps the rest."""
 
 import pytest
 
@@ -52,7 +52,8 @@ def test_the_old_locks_are_gone_before_the_new_ones_arrive(receiving):
     assert locks_of(cluster, behind) == 0
     assert not engine.log.snapshots.released
     assert len(engine.status()["placement"]["nodes"]) == 3
-    assert engine.replicas[CONTROL].machines["session"].size() == 1
+    assert engine.replicas[CONTROL].machines["session"].size() == 0
+    assert not engine.replicas[CONTROL].windows
     engine.check()
     cluster.run(1_000)
     assert engine.log.snapshots.installed
