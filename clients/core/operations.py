@@ -72,6 +72,12 @@ RELEASING = frozenset(
 """Operations that release something. The program cannot repeat them, so the core retries until they
 are confirmed or the session ends, even after the caller got an error."""
 
+
+def creates_permits(operation: object) -> bool:
+    """Whether this releases a semaphore of which the client holds no permit."""
+    return type(operation) is coordination.ReleasePermits and operation.permits == ()
+
+
 ALWAYS_ADMITTED = RELEASING | {lock.Downgrade}
 """Exempt from the limit on calls in flight: what the session holds already bounds them."""
 

@@ -12,7 +12,7 @@ from ....protocols.errors import NOT_REMEMBERED, definite
 from ....protocols.plugin import Failure, Query
 from ...errors import Indeterminate, Unavailable
 from ..calls import Completions
-from ..operations import ACQUIRING, RELEASING
+from ..operations import ACQUIRING, RELEASING, creates_permits
 from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
 from ..sending.outbox import Outbox
@@ -54,8 +54,10 @@ class ControlRetries:
             call.copies -= 1
         busy = failure.code in CONTROL_BUSY.codes
         late = not call.waits and now - call.submitted_at >= self._timeout_s
-        if busy and call.copies <= 0 and (late or NOT_REMEMBERED in failure.detail):
-            if type(call.operation) in RELEASING:
+        lacks_memory = NOT_REMEMBERED in failure.detail
+        if busy and call.copies <= 0 and (late or lacks_memory):
+            is_release = type(call.operation) in RELEASING
+            if is_release and not (lacks_memory and creates_permits(call.operation)):
                 self._complete(call, _release_pending(failure.text or failure.code.name))
             elif type(call.operation) in ACQUIRING:
                 self._complete(call, failure)

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from coterie.clients.core.core import Call
-from coterie.clients.errors import LockLost
+from coterie.clients.errors import Busy, LockLost
 from coterie.clients.locks import semaphore as semaphores
 from coterie.clients.locks.holdings import Holdings
 from coterie.protocols.coordination.messages import AcquirePermit, SemaphoreState
-from coterie.protocols.errors import Code
+from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.plugin import Cancel, Failure
 
 from support.client_harness import Cluster, CoreClient, FakeDriver
@@ -48,6 +48,19 @@ def test_a_release_spares_a_permit_in_flight_to_another_caller(bounded: bool) ->
     cluster.refuse = lambda plugin, requested: None
     client.pass_time(5.0)
     assert semaphore_state(cluster) == SemaphoreState(True, 2, bounded, free=2)
+
+
+def test_a_new_permit_that_is_refused_for_memory_is_not_retried() -> None:
+    cluster = Cluster()
+    client = CoreClient(cluster)
+    semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 0, False)  # type: ignore[arg-type]
+    refusal = Failure(Code.BUSY, "short of memory", (NOT_REMEMBERED,))
+    cluster.refuse = lambda plugin, requested: refusal if plugin == "coordination" else None
+    with pytest.raises(Busy, match="short of memory"):
+        asyncio.run(semaphore.release())
+    cluster.refuse = lambda plugin, requested: None
+    client.pass_time(5.0)
+    assert not semaphore_state(cluster).exists
 
 
 def test_more_is_released_than_was_taken_though_the_session_ends() -> None:
