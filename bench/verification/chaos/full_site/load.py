@@ -35,7 +35,8 @@ class Load:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    def start(self) -> None:
+    def prepare(self) -> None:
+        """Start the processes. They subscribe to a topic, which a full site would refuse."""
         for number in range(PROCESSES):
             arguments = [f"clients{number}", *self._cluster.endpoints]
             with open(self._cluster.data_dir / f"clients{number}.log", "wb") as log:
@@ -49,6 +50,10 @@ class Load:
                     process_group=0,  # The runner handles Ctrl-C.
                 )
             self.processes.append(process)
+        with contextlib.suppress(json.JSONDecodeError):  # `check` reports that a process has ended.
+            self._collect()  # Each process reports that it is ready.
+
+    def start(self) -> None:
         self._thread.start()
 
     def check(self) -> None:
@@ -71,7 +76,6 @@ class Load:
 
     def _run(self) -> None:
         with contextlib.suppress(BrokenPipeError, json.JSONDecodeError):  # A process has ended.
-            self._collect()  # Each process reports that it is ready.
             while True:
                 for name in self._random.sample(list(bursts.BURSTS), len(bursts.BURSTS)):
                     began = time.monotonic()

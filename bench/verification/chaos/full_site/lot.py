@@ -23,6 +23,9 @@ PROGRAM = "hoard/"
 SESSION_TTL_S = 120
 """No fault lasts this long, so the end of a session is a loss."""
 
+ADMINISTRATION_S = 3.0
+"""It repeats a refused request for this long."""
+
 HTTP_ERRORS = {404: SessionExpired, 429: Busy, 503: Unavailable}
 
 
@@ -69,7 +72,7 @@ class Lot:
 
     async def administer(self, action: Callable[[Administration], T]) -> T:
         def run() -> T:
-            with Administration(self._cluster.endpoints, WAIT_S) as cluster:
+            with Administration(self._cluster.endpoints, ADMINISTRATION_S) as cluster:
                 return action(cluster)
 
         return await asyncio.to_thread(run)

@@ -93,6 +93,7 @@ class SiteRun:
 
     def _begin(self, operator: Operator, data: Data, filling: Filling) -> None:
         data.store()
+        self._load.prepare()
         self._fill(operator, filling)
         operator.step = "the load, without a fault"
         self._load.start()
