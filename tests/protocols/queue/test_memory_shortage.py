@@ -107,6 +107,16 @@ def test_an_exhausted_node_lets_a_worker_declare_only_a_queue_that_exists(env, d
     assert env.admits(put(b"x", name="new")), "its client must learn that the queue is missing"
 
 
+def test_a_put_is_delayed_with_the_declaration_of_its_queue(env):
+    """Otherwise its client would give up, and report that there is no such queue."""
+    shortage = MemoryShortage("node2", is_exhausted=True, has_lasted=False, allowance=ALLOWANCE)
+    env.shortage = shortage
+    operations = [Declare("new", QueueSettings()), put(b"x", name="new")]
+    request = Request("queue", 99, 0, 1, 0, 0, [1, 2], operations)
+    refused = memory_failures(request, env.plugin, env.group.replica, shortage)
+    assert [failure.code for failure in refused.values()] == [Code.BUSY, Code.BUSY]
+
+
 def test_the_repeat_of_a_keyed_put_passes_in_flight_and_afterwards(env):
     env.port.request([put(b"x")], first=900, keys={900: KEY})
     env.shortage = EXHAUSTED
