@@ -21,11 +21,18 @@ class Settings(msgspec.Struct, frozen=True):
     """The validated arguments of `Client` and `AsyncClient`."""
 
     endpoints: tuple[str, ...]
+    """Empty if they depend on a key file that did not exist yet."""
     name: str | None
     session_ttl: float
     timeout: float
     keys: KeyFile | None = None
     has_default_endpoints: bool = False
+
+    def endpoints_to_connect(self) -> tuple[str, ...]:
+        """Return the endpoints, and read a key file that was absent. Raises `KeyFileError`."""
+        if self.keys is not None:
+            _ = self.keys.current
+        return self.endpoints or _endpoints_in(self.keys)
 
 
 def settings(
@@ -35,10 +42,11 @@ def settings(
     timeout: Duration,
     keys: KeyPath | None,
 ) -> Settings:
-    """Check the arguments of a client. Raises ValueError or TypeError."""
-    key_file, is_default = find(keys), endpoints is None
-    if endpoints is None and key_file is not None and not os.environ.get("COTERIE_ENDPOINTS"):
-        endpoints = key_file.endpoints() or None
+    """Check the arguments of a client. Raises ValueError or TypeError.
+
+    The key file need not exist yet, so that an image's build can import the application.
+    """
+    key_file, is_default = find(keys, may_appear=True), endpoints is None
     session_ttl, timeout = to_seconds(session_ttl), to_seconds(timeout)
     if not TTL_MIN_S <= session_ttl <= TTL_MAX_S:
         raise ValueError(f"session_ttl must be from 1 second to 1 hour, not {session_ttl!r}")
@@ -50,12 +58,18 @@ def settings(
         raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
     if name and parsing.has_placeholder(name):
         raise ValueError(f"name {name!r} {parsing.PLACEHOLDER}")
-    return Settings(
-        _endpoints(endpoints), name, float(session_ttl), float(timeout), key_file, is_default
-    )
+    found = _endpoints(endpoints, key_file)
+    return Settings(found, name, float(session_ttl), float(timeout), key_file, is_default)
 
 
-def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
+def _endpoints(given: str | Sequence[str] | None, key_file: KeyFile | None) -> tuple[str, ...]:
     if given is None:
-        given = os.environ.get("COTERIE_ENDPOINTS") or default_endpoints()
-    return parsing.endpoints(given)
+        given = os.environ.get("COTERIE_ENDPOINTS") or None
+    if given is not None:
+        return parsing.endpoints(given)
+    return () if key_file is not None and key_file.was_absent else _endpoints_in(key_file)
+
+
+def _endpoints_in(key_file: KeyFile | None) -> tuple[str, ...]:
+    listed = () if key_file is None else key_file.endpoints()
+    return listed or parsing.endpoints(default_endpoints())

@@ -11,6 +11,7 @@ import stat
 import struct
 import tempfile
 from dataclasses import asdict
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -32,20 +33,29 @@ KeyPath: TypeAlias = str | os.PathLike[str]
 
 
 class KeyFile:
-    """A key file that may be replaced while it is in use. Raises `KeyFileError`."""
+    """A key file that may be replaced while it is in use. Raises `KeyFileError`.
 
-    def __init__(self, path: KeyPath) -> None:
+    With `may_appear`, a file that does not exist yet is read at the first use of `current`.
+    """
+
+    def __init__(self, path: KeyPath, *, may_appear: bool = False) -> None:
         try:
             self.path = parsing.path(path).absolute()
         except ValueError as error:
             raise KeyFileError(f"the path of the key file, {os.fspath(path)}, {error}") from None
         self._stamp = self._read_stamp()
-        self.current = load(self.path)
+        self.was_absent = may_appear and not self._stamp
+        if not self.was_absent:
+            self.current = load(self.path)
         self.owner = ""
         """In a node: the node for which the file was written."""
         self._node = ""
         self.failure = ""
         """Why `current` is not what the file holds now, if it is not."""
+
+    @cached_property
+    def current(self) -> Keys:
+        return load(self.path)
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -121,13 +131,14 @@ class KeysInUse(KeyFile):
     def __init__(self, node: KeyFile) -> None:
         self._file = node
         self.path = node.path
+        self.was_absent = False
         self.current = node.current
 
     def reload(self, *, serving: bool = True) -> None:
         self.current = self._file.current
 
 
-def find(path: KeyPath | None) -> KeyFile | None:
+def find(path: KeyPath | None, *, may_appear: bool = False) -> KeyFile | None:
     """The given key file, or for None the one in COTERIE_KEYS. An empty path means no keys."""
     if isinstance(path, KeysInUse):
         return path
@@ -137,7 +148,7 @@ def find(path: KeyPath | None) -> KeyFile | None:
         raise TypeError(f"keys must be the path of a key file, not {type(path).__name__}")
     if "\n" in os.fspath(path).strip():
         raise KeyFileError("keys must be the path of a key file, not its content")
-    return KeyFile(path) if path else None
+    return KeyFile(path, may_appear=may_appear) if path else None
 
 
 def new_cluster() -> tuple[Keys, Keys]:

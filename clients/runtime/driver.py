@@ -424,9 +424,10 @@ class Driver:
                 "this client is in use on another running event loop; create one per loop"
             )
         if not self._is_open:
+            core = self._new_core()  # first, because it raises for a missing key file
             if self.host.uses_zeromq:
                 self._join_process()
-            self.core = self._new_core()
+            self.core = core
             self.core.choice.recall(self.recalled)
             self._is_open = True
         self.loop, self._turn_ended = loop, asyncio.Event()
@@ -465,7 +466,7 @@ class Driver:
     def _new_core(self) -> Core:
         settings = self.settings
         core = Core(
-            settings.endpoints,
+            settings.endpoints_to_connect(),
             codec_for(list(self.third_party.values())),
             random.Random(self.host.random.getrandbits(128)),
             plugins=("session", *CONTROL_PLUGINS, *self.third_party),

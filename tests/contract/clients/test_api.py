@@ -125,9 +125,10 @@ def test_wrong_settings_are_refused_at_once(wrong: dict[str, Any]) -> None:
         coterie.Client(**wrong)
 
 
-def test_a_missing_key_file_is_refused() -> None:
-    with pytest.raises(ValueError, match="cannot read the key file"):
-        coterie.Client(keys="directory")
+def test_a_missing_key_file_is_refused_by_the_first_call() -> None:
+    client = coterie.Client("tcp://127.0.0.1:1", keys="directory")
+    with client, pytest.raises(ValueError, match="cannot read the key file"):
+        client.cache("prices").get("apple")
 
 
 def test_a_fence_lets_rising_tokens_pass() -> None:
