@@ -9,15 +9,15 @@ from datetime import datetime
 from typing import Any
 
 from asgiref.sync import sync_to_async
-from django import tasks  # type: ignore[import-untyped]
-from django.tasks.base import TaskError  # type: ignore[import-untyped]
 from django.utils.module_loading import import_string  # type: ignore[import-untyped]
+
+from .api import BaseTask, TaskError, tasks
 
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Task(tasks.Task):  # type: ignore[misc]
+class Task(BaseTask):  # type: ignore[misc]
     """Adds the arguments of `@task` that override the backend's `RETRIES` and `TIME_LIMIT`."""
 
     retries: int | None = None
@@ -62,6 +62,10 @@ class Record:
     value: Any = None
     reserved_bytes: int = 0
     """The least size in the cache while the task is unfinished."""
+    backend: str = ""
+    """The alias in `TASKS`. A task without one belongs to any alias."""
+    send_id: str = ""
+    """Differs between the messages of a task that the outbox has sent twice."""
 
     @classmethod
     def decode(cls, data: bytes) -> Record:
@@ -80,7 +84,7 @@ class Record:
     def to_result(self, backend: str) -> TaskResult:
         """Raises ImportError if this process lacks the task."""
         task = import_string(self.path)
-        if not isinstance(task, tasks.Task):
+        if not isinstance(task, BaseTask):
             raise ImportError(f"{self.path} is not a task")
         run_after = _parse(self.run_after)
         task = task.using(

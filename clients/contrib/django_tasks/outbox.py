@@ -1,0 +1,198 @@
+"""Sends a task that was enqueued in a transaction, if and only if that transaction commits.
+
+`on_commit` alone would lose the task if the process died, or could not reach the cluster, just
+after the commit. So the transaction also writes the task to a table. The process sends the task on
+commit and deletes the row, and workers send the rows that stay behind.
+
+With transactions in several databases, each of them gets a row. The task counts as committed once
+all its rows can be read, so the order of the commits does not matter.
+
+A row may be sent twice, because its put and its deletion are not atomic. The backend runs only one
+of those messages.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from weakref import WeakValueDictionary
+
+from django import db  # type: ignore[import-untyped]
+from django.db import transaction  # type: ignore[import-untyped]
+
+from ..workers.jobs import describe
+from ..workers.waiting import OUTAGE_ERRORS, Patience
+from .records import Record
+from .table import TABLE, Row, Table, in_transaction, may_have_table
+
+FIRST_WAIT_S, WAIT_MAX_S = 5.0, 300.0
+"""How long workers leave a row to its last sender. The wait doubles with each attempt."""
+OUTAGE_PAUSE_S = 10.0
+"""How long commits leave their tasks to the workers. Otherwise each task would cost a timeout."""
+DATABASE_PAUSE_S = 30.0
+"""How long a worker skips a database after an error."""
+
+logger = logging.getLogger("coterie.workers")
+
+
+def new_id(*, is_in_outbox: bool) -> str:
+    """Return a task's id. It is a UUID, whose version says whether the task may have a row."""
+    text = uuid.uuid4().hex
+    return f"{text[:12]}8{text[13:]}" if is_in_outbox else text
+
+
+def _may_have_row(task_id: str) -> bool:
+    return len(task_id) == 32 and task_id[12] == "8"
+
+
+@dataclass
+class Pending:
+    """A task whose transactions are open."""
+
+    record: Record
+    databases: list[str]
+    """Those that have its row."""
+    uncommitted: set[str]
+
+
+_pending: WeakValueDictionary[str, Pending] = WeakValueDictionary()
+"""By id. Only Django's callbacks keep an entry alive, so it ends with its transactions."""
+
+
+class Outbox:
+    """One backend's rows in all databases.
+
+    `send(record, is_first)` gives a row's task to the cluster, and `send_once` a task without one.
+    """
+
+    def __init__(
+        self,
+        backend: str,
+        send: Callable[[Record, bool], None],
+        send_once: Callable[[Record], None],
+    ) -> None:
+        self._backend = backend
+        self._send, self._send_once = send, send_once
+        self._paused_until = -math.inf
+        self._skipped_until: dict[str, float] = {}
+
+    def add(self, record: Record, transactions: list[str]) -> None:
+        """Write a task's rows, and send the task once these databases have committed."""
+        databases = [one for one in transactions if may_have_table(one)]
+        tables = self._tables(databases)
+        for table in tables:
+            table.require()
+        for table in tables:
+            table.insert(record.id, record.encode(), databases, FIRST_WAIT_S)
+        pending = _pending[record.id] = Pending(record, databases, set(transactions))
+        for database in transactions:
+            try:
+                transaction.on_commit(partial(self._on_commit, pending, database), using=database)
+            except transaction.TransactionManagementError:
+                # A manual commit has no callbacks, so a worker sends the row, if there is one.
+                if database not in databases:
+                    self._on_commit(pending, database)
+
+    def _on_commit(self, pending: Pending, database: str) -> None:
+        pending.uncommitted.discard(database)
+        if pending.uncommitted:
+            return
+        _pending.pop(pending.record.id, None)
+        if not pending.databases:
+            self._send_once(pending.record)
+        elif time.monotonic() >= self._paused_until:
+            self._try_to_send(pending.record, pending.databases)
+
+    def _try_to_send(self, record: Record, databases: list[str]) -> None:
+        """Raises nothing, because the caller's transaction has succeeded."""
+        try:
+            # Django keeps the callback after `savepoint_rollback`, which removes the row.
+            if self._has_all_rows(record.id, databases):
+                self._send(record, True)
+                self._delete(record.id, databases)
+        except Exception as error:
+            if isinstance(error, OUTAGE_ERRORS):
+                self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
+            logger.warning("A worker will send task %s: %s", record.id, describe(error))
+
+    def find_uncommitted(self, task_id: str) -> Record | None:
+        """Return a task of one of this thread's open transactions."""
+        pending = _pending.get(task_id)
+        if pending is None or not pending.uncommitted.intersection(in_transaction()):
+            return None
+        return pending.record if self._has_all_rows(task_id, pending.databases) else None
+
+    def find(self, task_id: str) -> Record | None:
+        """Return a task that waits in a table. Most other ids cause no query."""
+        if not _may_have_row(task_id):
+            return None
+        for table in self._all_tables():
+            if table.exists() and (found := table.read(task_id)):
+                body, databases = found
+                return Record.decode(body) if self._has_all_rows(task_id, databases) else None
+        return None
+
+    def send_leftovers(self, patience: Patience, everything: bool) -> int:
+        """Send the rows that are due, or all rows, and return their count."""
+        count = 0
+        for table in self._all_tables():
+            if not everything and time.monotonic() < self._skipped_until.get(table.database, 0):
+                continue
+            try:
+                table.use_autocommit()
+                table.require()
+                for row in table.scan(only_due=not everything):
+                    count += self._send_row(table, row, patience)
+            except OUTAGE_ERRORS:
+                raise
+            except Exception as error:
+                self._skip(table.database, error)
+            else:
+                self._skipped_until.pop(table.database, None)
+        return count
+
+    def _skip(self, database: str, error: Exception) -> None:
+        if database not in self._skipped_until:
+            logger.warning("Cannot read the outbox of %r: %s", database, describe(error))
+        self._skipped_until[database] = time.monotonic() + DATABASE_PAUSE_S
+        if database not in in_transaction():
+            db.connections[database].close()  # It may be broken.
+
+    def _send_row(self, table: Table, row: Row, patience: Patience) -> bool:
+        """Return whether the task was sent. If not, its row waits for the next attempt."""
+        if not table.take(row, min(FIRST_WAIT_S * 2 ** min(row.attempts + 1, 10), WAIT_MAX_S)):
+            return False
+        try:
+            for one in self._tables(row.databases):
+                one.use_autocommit()
+            found = table.read(row.task_id)
+            if found and self._has_all_rows(row.task_id, row.databases):
+                patience.call(partial(self._send, Record.decode(found[0]), False))
+                self._delete(row.task_id, row.databases)
+                return True
+            if table.has_outlived_transactions(row):
+                table.delete(row.task_id)
+        except OUTAGE_ERRORS:
+            raise
+        except Exception as error:
+            logger.error("Task %s stays in the table %s: %s", row.task_id, TABLE, describe(error))
+            table.note_error(row, describe(error))
+        return False
+
+    def _has_all_rows(self, task_id: str, databases: list[str]) -> bool:
+        return all(table.has(task_id) for table in self._tables(databases))
+
+    def _delete(self, task_id: str, databases: list[str]) -> None:
+        for table in self._tables(databases):
+            table.delete(task_id)
+
+    def _tables(self, databases: list[str]) -> list[Table]:
+        return [Table(self._backend, database) for database in databases]
+
+    def _all_tables(self) -> list[Table]:
+        return self._tables([one for one in db.connections if may_have_table(one)])
