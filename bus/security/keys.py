@@ -72,7 +72,8 @@ class Keys:
 class KeySource(Protocol):
     """Keys that may be replaced while they are in use."""
 
-    current: Keys
+    @property
+    def current(self) -> Keys: ...
 
     def reload(self, *, serving: bool = True) -> None:
         """Update `current`. Raises `KeyFileError`."""

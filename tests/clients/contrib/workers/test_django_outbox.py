@@ -13,7 +13,6 @@ import pytest
 from support.clusters import new_cluster
 from support.processes import clean_environment
 
-pytest.importorskip("coterie.clients.contrib.django_tasks")
 pytestmark = pytest.mark.slow
 
 SITE = """
@@ -91,6 +90,7 @@ def has_no_result(result):
 
 @pytest.fixture(scope="module")
 def node():
+    pytest.importorskip("coterie.clients.contrib.django_tasks")
     with new_cluster(1) as cluster:
         yield cluster
 
