@@ -436,9 +436,11 @@ class AsyncCache(Named):
             if found is ABSENT:
                 raise
             return found
-        add = mesi.Add(self.name, key, data, return_value=True)
-        taken = await self._write(add, mesi.Taken)
-        return self.decoded(taken.value)
+        # Not `return_value`: each replica would store that response for a minute, for each client.
+        while not (await self._write(mesi.Add(self.name, key, data), mesi.Written)).done:
+            if (found := await self._get_latest(key, ABSENT)) is not ABSENT:
+                return found
+        return self.decoded(data)
 
     async def _take_any(self) -> tuple[str, Any] | None:
         async for keys in KeyPages(self._channel, self.name, few=True):

@@ -12,7 +12,7 @@ from coterie.clients.cache import cache as cache_api
 from coterie.clients.core.cache import plugin as core_cache
 from coterie.clients.core.cache.plugin import CacheClientPlugin
 from coterie.clients.core.core import Call
-from coterie.protocols.mesi.messages import Inspect, Inspected
+from coterie.protocols.mesi.messages import Delete, Inspect, Inspected, Written
 
 from support.processes import until
 
@@ -131,6 +131,22 @@ def test_a_large_batch_lets_the_loop_run(
         assert cache._lru is not None and not cache._lru.lines, "closing frees the lines"
 
     asyncio.run(main())
+
+
+def test_setdefault_leaves_no_value_in_a_stored_response(client, name, monkeypatch) -> None:
+    cache, write, results = client.cache(name), cache_api.AsyncCache._write, []
+
+    async def write_then_delete_once(self, *arguments):
+        results.append(await write(self, *arguments))
+        if len(results) == 2:
+            await write(self, Delete(name, "k"), Written)
+        return results[-1]
+
+    cache["k"] = b"old"
+    monkeypatch.setattr(cache_api.AsyncCache, "_write", write_then_delete_once)
+    assert cache.setdefault("k", b"unused") == b"old"
+    assert cache.setdefault("k", b"new") == b"new" == cache["k"]
+    assert [type(result) for result in results] == [Written] * 3
 
 
 def test_set_many_is_sent_in_few_flushes(client, name, monkeypatch) -> None:
