@@ -79,9 +79,6 @@ CLIENTS_MAX = 10_000
 
 NAME_BYTES_MAX = 255
 
-SESSIONS_TO_FREE_STATE = 8
-"""Deleting a fence or an event needs a session. So each program gets this many on any node."""
-
 _MANY_WATCHERS = Failure(Code.BUSY, "too many clients watch this node; poll it instead")
 
 
@@ -112,7 +109,9 @@ class SessionPlugin(ValidatingPlugin):
         return SessionTable() if group == CONTROL else None
 
     def adds_state(self, request: Request, opening: OpenSession) -> bool:
-        return not self._table().prefixes.has_few(opening.name, SESSIONS_TO_FREE_STATE)
+        """Only a principal's session counts. A client needs its own to delete a fence or to release
+        a lock by force, and that takes far less memory than its connection."""
+        return bool(request.principals)
 
     def is_small_user(self, request: Request, opening: OpenSession) -> bool:
         return self._table().prefixes.has_few(opening.name)

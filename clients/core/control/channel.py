@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from ....bus.codec import ResponseFrame
 from ....protocols.coordination.messages import FailureNotification, Waiting, WakeNotification
-from ....protocols.errors import NOT_REMEMBERED, Code
+from ....protocols.errors import Code
 from ....protocols.lock.messages import (
     AbortNotification,
     GrantAllNotification,
@@ -191,9 +191,7 @@ class ControlChannel:
 
     def _on_failure(self, endpoint: str, call: Call, failure: Failure, now: float) -> None:
         code = failure.code
-        if call is self._sessions.opening and NOT_REMEMBERED in failure.detail:
-            self._sessions.on_open_failed(call, failure)
-        elif code in RETRYABLE:
+        if code in RETRYABLE:
             if code is not Code.BUSY:  # a leader with a full disk also steps down
                 self._redirect(endpoint, failure, now)
             self._retries.on_failure(call, failure, now)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.clients.core.core import Call
 from coterie.nodes.admin.diagnosis import limits
 from coterie.nodes.admin.report import Process, Report
 from coterie.protocols.coordination import messages as coordination
@@ -12,7 +13,7 @@ from coterie.protocols.limits.space import REPORT_S, REPORT_TTL_S
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import CONTROL, Operation
-from coterie.protocols.session.plugin import SESSIONS_TO_FREE_STATE
+from coterie.protocols.session.messages import OpenSession
 from coterie.protocols.topic.feeds import SMALL_FEED_TOPICS
 from coterie.protocols.topic.messages import PLUGIN as TOPICS
 from coterie.protocols.topic.messages import UpdateFeed
@@ -146,12 +147,23 @@ def test_a_retry_gets_the_result_of_the_copy_that_was_applied(site):
     assert type(call.result) is lock.Granted
 
 
-def test_each_program_can_open_a_session_to_free_state(site):
+def test_each_client_can_open_a_session_to_free_state(site):
     site.ask(site.worker(), coordination.CheckFence("fence", 1))
     site.run_short(EXHAUSTED)
-    for _ in range(SESSIONS_TO_FREE_STATE - 1):
-        assert not site.is_refused(site.worker(), coordination.DeleteFence("fence"))
-    assert site.is_refused(site.worker(), coordination.DeleteFence("fence"))
+    for _ in range(20):
+        deleted = site.ask(site.worker(), coordination.DeleteFence("fence"))
+        assert type(deleted) is coordination.FencesDeleted
+
+
+def test_the_session_of_a_principal_adds_state(site):
+    gateway = site.worker()
+    gateway.core.set_codec(site.scenario.codec, ["session"])
+    site.run_short(EXHAUSTED)
+    call = Call("session", OpenSession(1, ttl_us=10_000_000), principal=1)
+    gateway.core.submit(call, gateway.now())
+    gateway.turn()
+    site.until(lambda: call.completed, 3)
+    assert "is short of memory" in call.result.text
 
 
 def test_names_that_outlast_their_sessions_count_for_their_prefix(site):
