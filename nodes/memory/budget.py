@@ -199,12 +199,16 @@ class MemoryBudget:
         """`counted` are the bytes that the pool knows of."""
         available = self.available
         passing = self.buffered_bytes() - self.buffers.lasting_bytes()
-        self._uncounted = self._meter.uncounted(counted + passing, int(available * RESIDENT_SHARE))
+        limit, resident_max = state_limit(available), int(available * RESIDENT_SHARE)
         reserve = min(available // RESERVE_DIVISOR, RESERVE_MAX)
+        self._uncounted = self._meter.uncounted(counted + passing, resident_max)
+        # A heap with many holes reaches `resident_max` first, so that has a reserve too.
+        if (left := resident_max - (self._meter.resident_bytes - passing)) < reserve:
+            self._uncounted = max(self._uncounted, limit - left - counted)
         # Large chunks fit only if the node holds less.
         for_snapshots = max(0, self.allowances.plugin_snapshots.used() - sum(LEAST) // 2)
         used = counted + self._uncounted + for_snapshots
-        self.use = MemoryUse(used, state_limit(available), reserve)
+        self.use = MemoryUse(used, limit, reserve)
         self._peak_used = max(self._peak_used, self.use.used)
 
     def _volatile_limit(self) -> int:

@@ -50,6 +50,8 @@ class Meter:
         resident: Callable[[], int] = resident_bytes,
         clock: Callable[[], float] = monotonic_s,
     ) -> None:
+        self.resident_bytes = 0
+        """As of the last `uncounted`."""
         self._sample = sample
         self._resident = resident
         self._clock = clock
@@ -69,7 +71,7 @@ class Meter:
             self._counted = counted
             self._uncounted = self._in_use(sample) - counted
             self._least_resident = sample.resident
-        resident = self._resident()
+        resident = self.resident_bytes = self._resident()
         if resident > resident_max:
             return resident - counted
         self._least_resident = min(self._least_resident, resident)

@@ -20,7 +20,7 @@ MIB, GIB = 1 << 20, 1 << 30
 class FixedMeter:
     """The process has `in_use` bytes, or only those that the budget counts."""
 
-    in_use = 0
+    in_use = resident_bytes = 0
 
     def uncounted(self, counted, resident_max):
         return max(0, self.in_use - counted)
@@ -188,6 +188,23 @@ def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     assert not use_at(short_mib).is_short and use_at(short_mib + 1).is_short
     assert not use_at(limit_mib).is_exhausted and use_at(limit_mib + 1).is_exhausted
     assert all(budget.take_update(now, activity=0) for now in (0, 2, 4)), "it may be relieved"
+
+
+def test_a_heap_with_many_holes_is_short_before_it_is_exhausted(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
+    meter = FixedMeter()
+    budget = new_budget(meter=meter)
+    meter.in_use = 100 * MIB
+
+    def use_at(resident_mib):
+        meter.resident_bytes = resident_mib * MIB
+        budget.update(members=1)
+        return budget.use
+
+    assert use_at(225).used == meter.in_use
+    assert use_at(226).is_short and not use_at(238).is_exhausted and use_at(239).is_exhausted
+    budget.allowances.log_tail.count(lambda: 10 * MIB)
+    assert not use_at(235).is_short, "buffers drain by themselves"
 
 
 def test_a_plugins_large_chunks_count_before_a_snapshot_needs_them(monkeypatch):
