@@ -23,8 +23,9 @@ SAMPLE_S = 0.2
 CPU_SHARE = 0.005
 """Samples are at least `SAMPLE_S` apart, and take at most this much of the time."""
 
-STACKS_BYTES = 16 << 20
-"""Threads and libraries map memory too. Only more growth than this shows that arenas were full."""
+STACKS_BYTES = 32 << 20
+"""Threads and libraries map memory too: the first HTTP request starts two threads of libzmq, with
+8 MiB each. Only more growth than this shows that arenas were full."""
 
 
 class Sample(NamedTuple):

@@ -86,5 +86,13 @@ def test_fewer_but_larger_objects_count_once_the_arenas_grow():
     assert process.uncounted_mib() == 60
     process.grow(resident=2 * MIB, arenas=8 * MIB)  # a new thread's stack
     assert process.uncounted_mib() == 60
-    process.grow(resident=18 * MIB, arenas=18 * MIB)
-    assert process.uncounted_mib() == 170
+    process.grow(resident=26 * MIB, arenas=26 * MIB)
+    assert process.uncounted_mib() == 178
+
+
+def test_the_threads_of_the_first_http_request_do_not_hide_a_deletion():
+    process = Process()
+    process.grow(resident=100 * MIB, arenas=100 * MIB, objects=2_000_000)
+    assert process.uncounted_mib() == 150
+    process.grow(resident=1 * MIB, arenas=(8 + 8 + 2 + 1) * MIB, objects=-1_800_000)
+    assert process.uncounted_mib() == 60
