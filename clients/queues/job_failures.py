@@ -30,7 +30,7 @@ def _fate(message: BaseMessage) -> str:
         return "the message expires before its next attempt"
     if message._nack == "unconfirmed":
         return "the message will be retried once the cluster responds or its lease ends"
-    return f"the message will be retried in {delay_s:g} s"
+    return f"the message will be retried in {round(delay_s, 2):g} s"
 
 
 def report_failed_job(message: BaseMessage, error: BaseException) -> None:

@@ -41,6 +41,7 @@ from ..runtime.interrupts import guarded, interrupt_details
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
+from .jitter import with_jitter
 from .keeping import Batch, RunningBlocks
 from .refusals import carry_out, refusal
 from .sharing import join_settlement
@@ -281,8 +282,10 @@ class BaseMessage:
     def _retry_delay_us(self) -> int:
         retries = self.deliveries - 1
         if delays := self._retry_delays:
-            return round(delays[min(retries, len(delays) - 1)] * 1e6)
-        return round(min(NACK_MAX_S, NACK_S * 2.0 ** min(16, retries)) * 1e6)
+            delay_s = delays[min(retries, len(delays) - 1)]
+        else:
+            delay_s = min(NACK_MAX_S, NACK_S * 2.0 ** min(16, retries))
+        return round(with_jitter(delay_s, self.token) * 1e6)
 
     async def _fail_after(self, cleanup: Awaitable[None], error: Exception) -> None:
         """Take the message from its task, and nack it after that task's cleanup. An earlier nack
@@ -315,7 +318,7 @@ class AsyncMessage(BaseMessage):
     """A message leased from an `AsyncQueue`.
 
     `async with message` extends its lease while the block runs, and acknowledges it on success. On
-    an exception it is redelivered after a delay of 1 to 60 s; on cancellation it is released.
+    an exception it is redelivered after a delay of 1 to 75 s; on cancellation it is released.
     Settling it twice raises `StaleLease`, as does a settlement or a new block after it was
     redelivered. An interrupted settlement continues in the background.
 
@@ -356,9 +359,10 @@ class AsyncMessage(BaseMessage):
         await self._settle(NACK, round(delay * 1e6), clip(reason, CAUSE_BYTES_MAX))
 
     @refusal
-    async def release(self) -> None:
-        """Return the message to the queue at once, without counting this delivery."""
-        await self._settle(RELEASE)
+    async def release(self, delay: Duration = 0.0) -> None:
+        """Return the message to the queue without counting this delivery. It is redelivered after
+        at least `delay` seconds."""
+        await self._settle(RELEASE, round(check_seconds("delay", delay) * 1e6))
 
     @refusal
     async def reject(self, reason: str = "") -> None:
@@ -422,7 +426,7 @@ class Message(BaseMessage):
     """A message leased from a `Queue`.
 
     `with message` extends its lease while the block runs, and acknowledges it on success. On an
-    exception it is redelivered after a delay of 1 to 60 s; on Ctrl-C it is released. Settling it
+    exception it is redelivered after a delay of 1 to 75 s; on Ctrl-C it is released. Settling it
     twice raises `StaleLease`, as does a settlement or a new block after it was redelivered. An
     interrupted settlement continues in the background.
 

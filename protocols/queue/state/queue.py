@@ -33,6 +33,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
+from ... import features
 from ...common.scopes import user_of
 from ...errors import Code
 from ...migration import rules
@@ -565,9 +566,13 @@ class Queue:
         if verb == NACK:
             self._fail_delivery(record, moment, row.argument_us, "refused")
         elif verb == RELEASE:
-            self._requeue(_uncounted(record), moment)
+            self._release(record, moment, row.argument_us)
         else:
             self._dead_letter(record, moment, row.reason)
+
+    def _release(self, record: Record, moment: Moment, delay_us: int) -> None:
+        may_delay = moment.supports(features.DELAYED_RELEASE)
+        self._requeue(_uncounted(record), moment, delay_us if may_delay else 0)
 
     def _ensure_start(self, moment: Moment, message: int) -> None:
         """Time a job from now if its lease had expired, or is older than the cluster version."""
@@ -598,7 +603,7 @@ class Queue:
         elif verb == NACK:
             self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
-            self._requeue(_uncounted(record), moment)
+            self._release(record, moment, row.argument_us)
         elif verb == REJECTED:
             self._dead_letter(record, moment, row.reason)
         elif verb == EXTEND:

@@ -69,7 +69,8 @@ def test_retry_delays_follow_their_list(q, run, monkeypatch):
     monkeypatch.setattr(AsyncMessage, "_settle", record)
     q.configure(max_deliveries=3)
     run(test)
-    assert delays == [0, 2_000, 2_000]
+    assert delays[0] == 0 and len(delays) == 3
+    assert all(2_000 <= delay_us <= 2_500 for delay_us in delays[1:])
     assert q.dead_causes() == {"ZeroDivisionError": 1}
 
 

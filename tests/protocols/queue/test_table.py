@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols import features
 from coterie.protocols.errors import Code
 from coterie.protocols.queue.messages import (
     ACK,
@@ -396,6 +397,25 @@ def test_a_release_does_not_count(partition: Partition) -> None:
         partition.settle("release", a, "p")
     partition.settle("nack", partition.lease(name="p")[0], "p")
     assert queue_stats(partition, "p").dead == 1
+
+
+@pytest.mark.parametrize("ran_s", [0, 31], ids=["in time", "late"])
+def test_a_release_may_request_a_delay(partition: Partition, ran_s: int) -> None:
+    partition.put(b"a", b"b")
+    (a,) = partition.lease()
+    partition.pass_time(ran_s)
+    partition.settle("release", a, argument_us=2 * SECOND)
+    assert [one.row.body for one in partition.lease(2)] == [b"b"]
+    partition.pass_time(2.1)
+    (again,) = partition.lease()
+    assert (again.id, again.deliveries) == (a.id, 1)
+
+
+def test_a_release_has_no_delay_in_an_older_cluster(partition: Partition) -> None:
+    partition.moment.cluster_version = features.DELAYED_RELEASE - 1
+    partition.put(b"a")
+    partition.settle("release", partition.lease()[0], argument_us=2 * SECOND)
+    assert partition.bodies() == [b"a"]
 
 
 def test_a_prefetched_message_counts_as_delivered_when_it_is_begun(partition: Partition) -> None:

@@ -121,7 +121,7 @@ class Jobs:
         if verb in ("nack", "reject"):
             padding = " " * (message.token % 5 * 30)  # A long reason goes to a body file.
             options["reason"] = f"Error{message.token % 3}: {message.id}{padding}"
-        if verb == "nack":
+        if verb == "nack" or (verb == "release" and message.token % 2):
             options["delay"] = process.random.random()
         while True:
             try:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import io
 import queue
+import re
 import threading
 
 import pytest
@@ -58,7 +59,7 @@ def test_a_report_that_cannot_be_printed_ends_no_consumer(client, name, monkeypa
 @pytest.mark.parametrize(
     ("first", "ttl", "fate"),
     [
-        (lambda jobs, message: None, None, "will be retried in 900 s"),
+        (lambda jobs, message: None, None, r"will be retried in [\d.]+ s"),
         (lambda jobs, message: None, 600, "expires before its next attempt"),
         (lambda jobs, message: message.ack(), None, "was already settled"),
         (lambda jobs, message: jobs.delete(), None, "delivered again or is gone"),
@@ -71,7 +72,7 @@ def test_a_programs_hook_gets_the_error_with_one_note(client, name, monkeypatch,
     with jobs.consume(lambda message: fail(first(jobs, message)), retry_delay=900):
         assert reports.get(timeout=DEADLINE_S).exc_value is ERROR
     [note] = [note for note in ERROR.__notes__ if "attempt 1" in note]
-    assert name in note and note.endswith(fate)
+    assert name in note and re.search(f"{fate}$", note)
 
 
 @pytest.mark.parametrize("handler", [fail, lambda _: asyncio.Event().wait()], ids=["error", "hang"])
@@ -86,4 +87,26 @@ def test_an_async_job_has_the_same_report(cluster, name, handler):
                 return (await asyncio.wait_for(reports.get(), DEADLINE_S))["message"]
 
     text = asyncio.run(first_report())
-    assert text.endswith(f"{name!r} failed on attempt 1; the message will be retried in 900 s")
+    report, delay_s, _ = text.rsplit(" ", 2)
+    assert report.endswith(f"{name!r} failed on attempt 1; the message will be retried in")
+    assert 900 <= float(delay_s) <= 1_125
+
+
+def test_jobs_that_fail_together_are_retried_apart(client, name, monkeypatch):
+    jobs, reports = client.queue(name), queue.Queue()
+    monkeypatch.setattr(threading, "excepthook", reports.put)
+    jobs.put_many([b""] * 50)
+    with jobs.consume(lambda _: 1 / 0, retry_delay=100):
+        notes = [reports.get(timeout=DEADLINE_S).exc_value.__notes__[0] for _ in range(50)]
+    delays_s = sorted(float(note.split()[-2]) for note in notes)
+    assert 100 <= delays_s[0] < 110 and 115 < delays_s[-1] <= 125
+
+
+def test_a_release_with_a_delay_uses_up_no_delivery(client, name):
+    jobs = client.queue(name, max_deliveries=1)
+    jobs.put(b"")
+    jobs.get(timeout=DEADLINE_S).release(delay=0.01)
+    message = jobs.get(timeout=DEADLINE_S)
+    assert message.deliveries == 1
+    message.release(delay="1h")
+    assert {"delayed": 1, "failed": 0}.items() <= jobs.stats().items()
