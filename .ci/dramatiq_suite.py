@@ -42,6 +42,7 @@ EXCLUDED = {
     "test_redis_consumer_nack_can_retry_on_connection_error": "mocks the Redis broker's scripts",
     "test_redis_consumer_nack_does_not_raise_on_missing_id": "invents a Redis message id",
     "test_actors_results_are_backwards_compatible": "writes an old format with the private _store",
+    "test_messages_belonging_to_missing_actors_are_rejected": "they wait a day for another worker",
 }
 COMMON = """
 from dramatiq_suite import running_worker as worker

@@ -30,6 +30,8 @@ class Options(NamedTuple):
     time_limit_s: float = 0
     tasks: int = 1
     """How many jobs a taskiq worker with one thread takes on at once."""
+    lacks: str = ""
+    """The job that a worker of an older release does not know."""
 
     @classmethod
     def of_worker(cls):

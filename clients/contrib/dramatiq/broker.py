@@ -129,7 +129,9 @@ class CoterieBroker(dramatiq.Broker):
         # In an outage, Dramatiq asks again, and can stop meanwhile.
         name = q_name(queue_name)
         source = call(lambda: Source(self._site, name, COPIES, queue_name), may_wait=False)
-        return Consumer(source, self._priority_of, prefetch, timeout / 1000)
+        # A program that consumes without a worker needs no actors.
+        find_actor = self.get_actor if in_worker() else lambda name: None
+        return Consumer(source, find_actor, self._priority_of, prefetch, timeout / 1000)
 
     def flush(self, queue_name: str) -> None:
         """Delete the ready, delayed and dead messages. Those that workers hold stay."""

@@ -15,7 +15,6 @@ from dramatiq.middleware import SkipMessage
 
 from ..workers.intake import Intake
 from ..workers.jobs import Job, Put, Source, describe
-from ..workers.waiting import logger
 
 IDENTITY = "coterie_identity"
 """The option by which a retry or a pipeline's next step counts as the same member of a group."""
@@ -80,17 +79,22 @@ class Delivery(dramatiq.MessageProxy):
 
 
 class Consumer(dramatiq.Consumer):
-    """Holds up to `prefetch` messages, whose leases the client extends until they are settled."""
+    """Holds up to `prefetch` messages, whose leases the client extends until they are settled.
+
+    `find_actor` raises `ActorNotFound` for an actor whose messages are left for another worker.
+    """
 
     def __init__(
         self,
         source: Source,
+        find_actor: Callable[[str], object],
         priority_of: Callable[[dramatiq.Message[Any]], float],
         prefetch: int,
         timeout_s: float,
     ) -> None:
         self._intake = Intake(source)
         self._name = source.label
+        self._find_actor = find_actor
         self._priority_of = priority_of
         self._timeout_s = timeout_s
         self._long_wait: futures.Future[int] | None = None
@@ -129,9 +133,12 @@ class Consumer(dramatiq.Consumer):
             if not (isinstance(message.actor_name, str) and isinstance(message.options, dict)):
                 raise TypeError("actor_name must be a string, and options a dict")
         except Exception as error:
-            reason = describe(error.__cause__ or error)
-            logger.error("%r cannot be decoded: %s", job.message, reason)
-            job.reject(f"DecodeError: {reason}")
+            job.pass_on(f"DecodeError: {describe(error.__cause__ or error)}")
+            return None
+        try:
+            self._find_actor(message.actor_name)
+        except dramatiq.ActorNotFound as error:
+            job.pass_on(describe(error))
             return None
         if number_of(message, "eta"):  # Dramatiq would hold it until then, in place of other jobs.
             if (delay_s := seconds_until_due(message)) > 0:

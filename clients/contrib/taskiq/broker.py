@@ -12,7 +12,7 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddlew
 from ...errors import CoterieError
 from ..workers.jobs import Put, describe
 from ..workers.site import Site
-from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread, logger
+from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from .cluster import Cluster
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
@@ -105,8 +105,7 @@ class CoterieBroker(AsyncBroker):
             while job := await listener.take():
                 task_id, problem = self._identify(job.body)
                 if problem:
-                    logger.error("%r is dead: %s", job.message, problem)
-                    await listener.settle(partial(job.reject, problem))
+                    await listener.settle(partial(job.pass_on, problem))
                 else:
                     delivery = Delivery(job, listener, task_id)
                     yield AckableMessage(data=job.body, ack=self._watcher.expect(delivery))
@@ -121,5 +120,5 @@ class CoterieBroker(AsyncBroker):
         except Exception as error:
             return "", f"DecodeError: {describe(error)}"
         if self.find_task(message.task_name) is None:
-            return "", f"UnknownTask: import {message.task_name!r} in the worker, then redrive"
+            return "", f"UnknownTask: the worker has not imported {message.task_name!r}"
         return message.task_id, ""

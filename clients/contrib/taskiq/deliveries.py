@@ -71,7 +71,7 @@ class Delivery:
         if self.failure and result and not isinstance(result.error, NoResultError):
             return partial(job.reject, self.failure)
         # Whoever acks early relies on it, and a crash could use up the last delivery.
-        if result is None or job.message.deliveries >= job.source.max_deliveries:
+        if result is None or job.is_last:
             return partial(job.ack, wait=True)
         self.listener.ack_soon(job)
         return None

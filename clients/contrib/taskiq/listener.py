@@ -60,7 +60,7 @@ class Listener:
             is_certain = job.message.may_start(wait=False)
             return is_certain or await asyncio.wrap_future(in_thread(job.may_start))
 
-    async def settle(self, action: Callable[[], None]) -> None:
+    async def settle(self, action: Callable[[], object]) -> None:
         await asyncio.wrap_future(self.intake.in_background(action))
 
     def ack_soon(self, job: Job) -> None:

@@ -33,7 +33,7 @@ class Intake:
         self._messages = source.queue.messages()
         self._received: deque[Job] = deque()
         self._asked_again = threading.Event()
-        self._background: dict[Future[None], None] = {}
+        self._background: dict[Future[object], None] = {}
 
     def pop(self) -> Job | None:
         """Take the next job from the buffer."""
@@ -71,7 +71,7 @@ class Intake:
         if self._received and not self._asked_again.wait(HOLD_S):
             self._give_back()
 
-    def in_background(self, settle: Callable[[], None]) -> Future[None]:
+    def in_background(self, settle: Callable[[], object]) -> Future[object]:
         """Run a settlement on a thread. `close` waits for it."""
         future = in_thread(settle, or_here=True)
         self._background[future] = None

@@ -18,6 +18,7 @@ from ...errors import CoterieError, Full, StaleLease
 from ...queues.message import Message
 from ...queues.queue import AsyncQueue, Queue
 from .site import Site
+from .unclaimed import Unclaimed
 from .waiting import WORKER, logger
 
 COPY_TTL_S = 7 * 86_400
@@ -75,6 +76,7 @@ class Source:
         self.label = label or name
         self.queue = site.queue(name)
         self.copies = site.cache(copies)
+        self.unclaimed = Unclaimed(self.copies, self.label)
         self.max_deliveries = site.configure(self.queue)
 
 
@@ -94,6 +96,11 @@ class Job:
     def key(self) -> str:
         """Names the message in all its deliveries, even if its queue is deleted and made again."""
         return key(self.source.label, self.message.id, self.message.enqueued_at)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether a nack or a crash would make it a dead letter, by the queue's current limit."""
+        return self.message._lease.delivery.last
 
     def load(self) -> None:
         """Read the copy that a retry has left."""
@@ -122,12 +129,24 @@ class Job:
     def nack(self, reason: str, delay_s: float = REFUSED_DELAY_S) -> None:
         self._settle(lambda: self.message.nack(delay_s, reason=reason))
 
-    def release(self) -> None:
+    def release(self, delay_s: float = 0.0) -> None:
         def release() -> None:
             with contextlib.suppress(StaleLease):  # It is back in the queue already.
-                self.message.release()
+                self.message.release(delay_s)
 
         self._settle(release)
+
+    def pass_on(self, reason: str) -> bool:
+        """Leave a job that this worker cannot run for one that can.
+
+        Return False if none has taken it for too long. It is then a dead letter.
+        """
+        if (delay_s := self.source.unclaimed.next_delay_s(self.message, reason)) is not None:
+            self.release(delay_s)
+            return True
+        logger.error("%r is dead, because no worker has taken it: %s", self.message, reason)
+        self.reject(reason)
+        return False
 
     def retry(self, copy: Put, failure: str = "") -> None:
         """Run `copy` in place of this job. A `failure` is counted by the queue."""
@@ -146,7 +165,7 @@ class Job:
 
     def _keep(self, copy: Put) -> bool:
         """Store the copy for the next delivery. Half of the deliveries are left for crashes."""
-        if self.message.deliveries >= self.source.max_deliveries // 2:
+        if self.is_last or self.message.deliveries >= self.source.max_deliveries // 2:
             return False
         ttl_s = copy.delay_s + COPY_TTL_S
         try:

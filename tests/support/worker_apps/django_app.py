@@ -81,3 +81,4 @@ class App:
 
 if "APP_OPTIONS" in os.environ:
     worker_jobs.app = App
+    globals().pop(worker_jobs.Options.of_worker().lacks, None)

@@ -44,7 +44,8 @@ class App:
         delay_ms = options.retry_delay_s * 2000  # Its jitter takes off up to half.
         retries = {"max_retries": options.retries, "min_backoff": delay_ms, "max_backoff": delay_ms}
         for job in (*JOBS, *ASYNC_JOBS):
-            dramatiq.actor(job, broker=self.broker, **retries)
+            if job.__name__ != options.lacks:
+                dramatiq.actor(job, broker=self.broker, **retries)
         for number in range(1, options.queues):
             self.broker.declare_queue(f"queue{number}")
 

@@ -47,7 +47,8 @@ class App:
         retries.make_delay = lambda *_: options.retry_delay_s
         self.broker.add_middlewares(retries, NextStep())
         for job in (*JOBS, *ASYNC_JOBS):
-            self.broker.register_task(job, job.__name__)
+            if job.__name__ != options.lacks:
+                self.broker.register_task(job, job.__name__)
 
     def send(self, name, calls=((),), **labels):
         return self._map(lambda args: AsyncKicker(name, self.broker, labels).kiq(*args), calls)

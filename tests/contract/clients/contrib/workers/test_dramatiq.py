@@ -98,8 +98,8 @@ def test_odd_fields_do_not_stop_a_worker(broker, worker):
     fields = dramatiq.actor(ran.set, actor_name="a", broker=broker).message().asdict()
     for change in ({"actor_name": []}, {"options": 1}, {"queue_name": "other"}):
         broker.queue("default").put(json.dumps(fields | change).encode())
-    broker.join("default", timeout=30_000)
-    assert ran.is_set() and broker.queue("default").stats()["dead"] == 2
+    until(lambda: broker.queue("default").stats()["acked"] == 1, "the last message")
+    assert ran.is_set() and broker.queue("default").stats()["dead"] == 0
 
 
 def test_a_group_calls_back_once(url, broker, worker, monkeypatch):

@@ -173,6 +173,39 @@ def test_jobs_that_fail_while_the_cache_is_full_keep_their_count_and_back_off(si
     assert min(late - early for one in times.values() for early, late in pairwise(one)) > 2.9
 
 
+@scenario(celery="its own worker decides what becomes of an unknown task")
+def test_a_job_that_a_worker_cannot_run_waits_for_one_that_can(site_on, cluster):
+    site = site_on(cluster, "max_deliveries=2", processes=1, threads=1)
+    foreign = [b"\xff", b"[]", b"{}"]
+    site.queue.put_many(foreign)
+    new = site.app.send("count", [(1,)])
+    site.options = site.options._replace(lacks="count")
+    site.touch("go")
+    with site.worker():
+        assert site.app.results(site.app.send("hold")) == ["held"]
+        until(lambda: site.queue.stats()["delivered"] > 20, "more offers than max_deliveries")
+        before = site.queue.stats()["delivered"]
+        holds_for(1, lambda: site.queue.stats()["delivered"] < before + 50)
+    assert "for another worker" in "".join(site.lines("log"))
+    site.options = site.options._replace(lacks="")
+    with site.worker() as worker:
+        assert site.app.results(new) == [1]
+        worker.terminate()
+        assert worker.wait(30) == 0
+    assert sorted(site.queue.get(timeout=30).body for _ in foreign) == sorted(foreign)
+
+
+@scenario(celery="it keeps no count of retries in deliveries")
+def test_a_lowered_max_deliveries_limits_no_retries(site_on, cluster):
+    site = site_on(cluster, processes=1, retries=5)
+    with site.worker():
+        assert site.app.results(site.app.send("count", [(1,)])) == [1]
+        site.queue.configure(max_deliveries=3)
+        assert site.app.results(site.app.send("fail")) == ["ValueError"]
+        site.until(dead=1)
+    assert len(site.lines("tries")) == 6
+
+
 def fill(cache):
     for size in (100_000, 1_000):
         with pytest.raises(coterie.Full):

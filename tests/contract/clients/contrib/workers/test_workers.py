@@ -62,18 +62,14 @@ def test_queue_why_names_the_failure_of_jobs_that_will_be_retried(site_on, clust
     assert "Jobs are failing: 5 to be retried, 0 dead" in text and "ValueError" in text
 
 
-def test_what_cannot_run_is_dead_and_the_worker_goes_on(site_on, cluster):
+def test_a_job_whose_result_is_too_large_is_dead_and_the_worker_goes_on(site_on, cluster):
     site = site_on(cluster)
-    site.queue.put_many([b"\xff", b"[]", b"{}"])
-    site.app.send("absent")
     sent = site.app.send("large") + site.app.send("count", [(7,)])
     with site.worker():
         assert site.app.results(sent) == ["TooLarge", 7]
-        site.until(dead=5, acked=1)
-    reasons = [letter.reason for letter in site.queue.dead_letters()]
-    assert sum(reason.startswith("DecodeError: ") for reason in reasons) == 3
-    assert sum(reason.startswith("TooLarge: ") for reason in reasons) == 1
-    assert sum("absent" in reason for reason in reasons) == 1
+        site.until(dead=1, acked=1)
+    assert site.queue.dead_letters()[0].reason.startswith("TooLarge: ")
+    assert site.lines("done").count("large") == 1
     assert site.queue.stats()["settings"]["visibility"] == 2  # The worker has applied its URL.
 
 
