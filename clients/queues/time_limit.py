@@ -46,8 +46,9 @@ class TimeLimit:
         self._clock = clock
         self._deadlines: dict[object, float] = {}
 
-    def begin(self, message: object) -> None:
-        self._deadlines[message] = self._clock() + self.seconds
+    def begin(self, message: object, grace_s: float = 0.0) -> None:
+        """`grace_s` is for a handler that cancels itself at the limit, and must clean up."""
+        self._deadlines[message] = self._clock() + self.seconds + grace_s
 
     def end(self, message: object) -> None:
         del self._deadlines[message]

@@ -26,6 +26,7 @@ from .api import (
     task_backends,
     task_enqueued,
 )
+from .deaths import dead_letter_of, mark_dead
 from .outbox import Outbox, new_id
 from .records import Record, Task, TaskResult
 from .table import in_transaction
@@ -219,6 +220,16 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
         data = self.patience.call(lambda: self.results.get(key(str(result_id))))
         return None if data is None else Record.decode(data)
 
+    def _notice_death(self, record: Record) -> Record:
+        """Return an unfinished task's record as failed, if the task is a dead letter."""
+        queue = self.site.queue(record.queue_name)
+        if (letter := self.patience.call(lambda: dead_letter_of(record, queue))) is None:
+            return record
+        record = self.find(record.id) or record  # Its worker may have just failed it.
+        if not record.is_finished:
+            mark_dead(record, letter)
+        return record
+
     def get_result(self, result_id: str) -> TaskResult:
         if not self.supports_get_result:
             raise NotImplementedError("this backend keeps no results, because RESULT_TTL is 0")
@@ -231,5 +242,7 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
         )
         if record is None:
             raise TaskResultDoesNotExist(result_id)
+        if not record.is_finished:
+            record = self._notice_death(record)
         is_known = record.backend in task_backends.settings
         return record.to_result(record.backend if is_known else self.alias)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import traceback
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -14,6 +15,9 @@ from django.utils.module_loading import import_string  # type: ignore[import-unt
 from .api import BaseTask, TaskError, tasks
 
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+TRACEBACKS_MAX = 10
+TRACEBACK_CHARACTERS = 10_000
+RECORD_BYTES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +70,11 @@ class Record:
     """The alias in `TASKS`. A task without one belongs to any alias."""
     send_id: str = ""
     """Differs between the messages of a task that the outbox has sent twice."""
+    message_id: str = ""
+    deliveries: int = 0
+    """The latest attempt's message, and how often that had been delivered."""
+    uncounted_errors: int = 0
+    """How many errors use up no retry, such as those from before a redrive."""
 
     @classmethod
     def decode(cls, data: bytes) -> Record:
@@ -73,8 +82,47 @@ class Record:
         known = {one.name for one in dataclasses.fields(cls)}
         return cls(**{name: value for name, value in json.loads(data).items() if name in known})
 
+    @classmethod
+    def decode_if_task(cls, data: bytes) -> Record | None:
+        """Return None for another program's message."""
+        try:
+            return cls.decode(data)
+        except (ValueError, TypeError, AttributeError, RecursionError):
+            return None
+
     def encode(self) -> bytes:
         return json.dumps(vars(self), ensure_ascii=False).encode(errors="surrogatepass")
+
+    def is_for(self, backend: str) -> bool:
+        return self.backend in ("", backend)
+
+    @property
+    def is_finished(self) -> bool:
+        return self.status in ("SUCCESSFUL", "FAILED")
+
+    @property
+    def failures(self) -> int:
+        """The errors that count towards the task's retries."""
+        return len(self.errors) - self.uncounted_errors
+
+    def take_history(self, stored: Record) -> None:
+        """Add the attempts that a message's body lacks, as after a crash or a redrive.
+
+        The body may also be ahead, if a full cache has refused a write.
+        """
+        failures = self.failures
+        self.errors = max(stored.errors, self.errors, key=len)
+        self.uncounted_errors = len(self.errors) - failures
+        self.worker_ids = max(stored.worker_ids, self.worker_ids, key=len)
+        self.times |= stored.times
+        self.times.pop("finished_at", None)
+
+    def add_error(self, error: BaseException) -> None:
+        text = "".join(traceback.format_exception(error))[-TRACEBACK_CHARACTERS:]
+        self.errors.append((f"{type(error).__module__}.{type(error).__qualname__}", text))
+        self.drop_tracebacks(kept=TRACEBACKS_MAX)
+        if len(self.encode()) > RECORD_BYTES_MAX:
+            self.drop_tracebacks()
 
     def drop_tracebacks(self, kept: int = 0) -> None:
         """Keep only the latest errors' tracebacks."""

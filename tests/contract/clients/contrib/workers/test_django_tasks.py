@@ -75,35 +75,37 @@ def test_a_task_that_keeps_killing_its_worker_ends_as_failed(site_on, cluster):
         assert site.app.results([result]) == ["WorkerLost"]
         site.until(dead=1)
     assert result.attempts == len(site.lines("tries")) == 3
+    assert (result.last_attempted_at - result.started_at).total_seconds() > 1
 
 
-def test_what_cannot_run_is_dead_and_the_worker_goes_on(site_on, cluster):
+def test_a_task_is_failed_once_the_cluster_has_made_it_a_dead_letter(site_on, cluster):
+    site = site_on(cluster, "lease=1&max_deliveries=1", processes=1)
+    (result,) = site.app.send("crash")
+    with site.worker() as worker:
+        assert worker.wait(30) < 0
+    site.until(dead=1)
+    result.refresh()
+    assert (result.status, result.attempts) == ("FAILED", 1)
+    assert result.errors[0].exception_class.__name__ == "WorkerLost"
+    assert result.finished_at > result.started_at
+
+
+def test_a_task_whose_result_is_too_large_runs_once_and_the_worker_goes_on(site_on, cluster):
     site = site_on(cluster, processes=1)
     sent = site.app.send("large") + site.app.send("count", [(7,)])
-    unknown = site.queue.peek()[0].body.replace(b"django_app.large", b"django_app.absent")
-    no_task = unknown.replace(b"django_app.absent", b"django_app.App")
-    site.queue.put_many(
-        [
-            b"\xff",
-            b"[]",
-            b"{}",
-            *(re.sub(b'"id": "', b'"id": "x', one) for one in (unknown, no_task)),
-        ]
-    )
     with site.worker():
         assert site.app.results(sent) == ["TooLarge", 7]
-        site.until(dead=6, acked=1)
-    causes = sorted(letter.reason.partition(":")[0] for letter in site.queue.dead_letters())
-    assert causes == ["DecodeError"] * 3 + ["ImportError"] * 2 + ["TooLarge"]
+        site.until(dead=1, acked=1)
+    assert site.queue.dead_letters()[0].reason.startswith("TooLarge: ")
     assert site.lines("done").count("large") == 1
 
 
 def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_on, cluster):
     site = site_on(cluster, processes=1, threads=2, retries=0, time_limit_s=0.5)
     with site.worker() as worker:
-        assert site.app.results(site.app.send("sleep", [()] * 3)) == ["TimeoutError"] * 3
+        assert site.app.results(site.app.send("sleep", [()] * 3)) == ["TimeLimitExceeded"] * 3
         assert site.app.results(site.app.send("count", [(1,)])) == [1]
-        assert site.app.results(site.app.send("hold", [()] * 2)) == ["TimeoutError"] * 2
+        assert site.app.results(site.app.send("hold", [()] * 2)) == ["TimeLimitExceeded"] * 2
         assert worker.wait(30) == 1
     assert "beyond their time limit" in site.lines("log")[-1]
 
