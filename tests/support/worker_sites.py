@@ -22,13 +22,21 @@ import pytest
 from support.processes import clean_environment, until
 from support.worker_jobs import Options
 
-MODULES = {"celery": "celery", "dramatiq": "dramatiq", "taskiq": "taskiq", "django": "django.tasks"}
+DJANGO = "coterie.clients.contrib.django_tasks"
+MODULES = {"celery": "celery", "dramatiq": "dramatiq", "taskiq": "taskiq", "django": DJANGO}
 TESTS = Path(__file__).parents[1]
 
 
 def framework_of(name):
     pytest.importorskip(MODULES[name])
     return importlib.import_module(f"support.worker_apps.{name}_app")
+
+
+def with_tasks_package(program):
+    """Before Django 6, a program imports the backport in place of `django.tasks`."""
+    django = pytest.importorskip("django")
+    is_backport = django.VERSION < (6, 0)
+    return program.replace("from django.tasks", "from django_tasks") if is_backport else program
 
 
 def url_of(cluster, rest=""):

@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 from django.conf import settings
-from django.tasks import task
 from django.test import override_settings
+
+from coterie.clients.contrib.django_tasks.api import tasks
 
 from support import worker_jobs
 from support.processes import until
@@ -28,7 +29,7 @@ def as_task(job):
     """A task is found by its path, so each job gets a copy in this module."""
     copy = types.FunctionType(job.__code__, job.__globals__, job.__name__, job.__defaults__)
     copy.__module__ = __name__
-    return task(copy)
+    return tasks.task(copy)
 
 
 globals().update({job.__name__: as_task(job) for job in (*JOBS, *ASYNC_JOBS)})

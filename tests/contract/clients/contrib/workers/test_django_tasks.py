@@ -1,6 +1,7 @@
 """What the backend for `django.tasks` does beyond `test_scenarios.py`."""
 
 import asyncio
+import importlib
 import re
 import signal
 import subprocess
@@ -12,9 +13,26 @@ import coterie
 
 from support.clusters import new_cluster
 from support.processes import clean_environment, until
-from support.worker_sites import framework_of, process_group, sites
+from support.worker_sites import framework_of, process_group, sites, with_tasks_package
 
 pytestmark = pytest.mark.slow
+
+DIES_AT_COMMIT = """
+import os
+from django.db import transaction
+from tasks import add
+
+with transaction.atomic():
+    transaction.on_commit(lambda: os._exit(0))
+    print(add.enqueue(3, 4).id, flush=True)
+"""
+
+
+def error_named(name):
+    """The backport ends some names with "Error"."""
+    package = with_tasks_package("from django.tasks").removeprefix("from ")
+    errors = importlib.import_module(f"{package}.exceptions")
+    return getattr(errors, name, None) or getattr(errors, f"{name}Error")
 
 
 @pytest.fixture
@@ -46,11 +64,9 @@ def test_a_result_goes_from_ready_through_running_to_successful(site_on, cluster
 
 
 def test_an_unknown_id_has_no_result(site_on, framework, cluster):
-    from django.tasks.exceptions import TaskResultDoesNotExist
-
     site_on(cluster)
     for result_id in ("absent", "", "x" * 1_000, 7):
-        with pytest.raises(TaskResultDoesNotExist):
+        with pytest.raises(error_named("TaskResultDoesNotExist")):
             framework.hold.get_result(result_id)
 
 
@@ -161,34 +177,28 @@ def test_a_tasks_child_process_can_be_terminated(site_on, cluster):
     ],
 )
 def test_a_bad_option_is_named(framework, options, text):
-    from django.tasks.exceptions import InvalidTaskBackend
-
     from coterie.clients.contrib.django_tasks import CoterieBackend
 
-    with pytest.raises(InvalidTaskBackend, match=text):
+    with pytest.raises(error_named("InvalidTaskBackend"), match=text):
         CoterieBackend("default", {"OPTIONS": options})
 
 
 def test_an_option_outside_options_is_refused(framework):
-    from django.tasks.exceptions import InvalidTaskBackend
-
     from coterie.clients.contrib.django_tasks import CoterieBackend
 
-    with pytest.raises(InvalidTaskBackend, match="unknown key 'URL'"):
+    with pytest.raises(error_named("InvalidTaskBackend"), match="unknown key 'URL'"):
         CoterieBackend("default", {"URL": "coterie:///shop"})
 
 
 @pytest.mark.parametrize("option", [{"time_limit": "5m"}, {"retries": -1}])
 def test_a_tasks_own_bad_option_is_refused_where_it_is_defined(site_on, framework, cluster, option):
     from django import VERSION
-    from django.tasks import task
-    from django.tasks.exceptions import InvalidTask
 
-    if VERSION < (6, 1):
+    if VERSION[:2] == (6, 0):
         pytest.skip("a task has no options of its own")
     site_on(cluster)
-    with pytest.raises(InvalidTask, match=min(option)):
-        task(**option)(framework.hold.func)
+    with pytest.raises(error_named("InvalidTask"), match=min(option)):
+        framework.tasks.task(**option)(framework.hold.func)
 
 
 def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
@@ -197,7 +207,7 @@ def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
     subprocess.run([sys.executable, "-m", "django", "startproject", "shop", tmp_path], check=True)
     with open(tmp_path / "shop/settings.py", "a") as file:
         file.write(settings)
-    (tmp_path / "tasks.py").write_text(tasks)
+    (tmp_path / "tasks.py").write_text(with_tasks_package(tasks))
 
     def manage(*arguments):
         command = [sys.executable, "manage.py", *arguments]
@@ -208,7 +218,10 @@ def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
 
     with new_cluster(1) as cluster:
         env = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
+        assert manage("migrate", "coterie_tasks").returncode == 0
+        left = manage("shell", "-v0", "-c", DIES_AT_COMMIT).stdout.strip()
+        read_left = program.replace("using(priority=10).enqueue(1, 2)", f"get_result({left!r})")
         with process_group(["manage", "coterie_worker"], tmp_path, **env):
-            assert manage("shell", "-v0", "-c", program).stdout == "3\n"
+            assert manage("shell", "-v0", "-c", program + read_left).stdout == "3\n7\n"
         assert "must be one of default" in manage("coterie_worker", "--queue=mail").stderr
         assert "not a CoterieBackend" in manage("coterie_worker", "--backend=other").stderr

@@ -10,9 +10,8 @@ import uuid
 import pytest
 
 from support.processes import clean_environment, until
-from support.worker_sites import process_group, url_of
+from support.worker_sites import DJANGO, process_group, url_of, with_tasks_package
 
-pytest.importorskip("django.tasks")
 pytestmark = pytest.mark.slow
 
 SETTINGS = """
@@ -104,13 +103,13 @@ class Project:
             "NAMESPACE": self.namespace,
             "PYTHONUNBUFFERED": "1",
         }
-        (directory / "jobs.py").write_text(JOBS)
+        (directory / "jobs.py").write_text(with_tasks_package(JOBS))
 
     def run(self, program, **options):
         """Run a program whose assertions must hold, and return what it has written to stderr."""
         settings = SETTINGS.format(options={"URL": self._url, "RETRY_DELAY": 0, **options})
         (self.directory / "settings.py").write_text(settings)
-        command = [sys.executable, "-c", PRELUDE + textwrap.dedent(program)]
+        command = [sys.executable, "-c", with_tasks_package(PRELUDE + textwrap.dedent(program))]
         env = clean_environment(**self._env)
         done = subprocess.run(
             command, cwd=self.directory, env=env, capture_output=True, text=True, timeout=50
@@ -128,6 +127,7 @@ class Project:
 
 @pytest.fixture
 def project(cluster, tmp_path):
+    pytest.importorskip(DJANGO)
     return Project(cluster, tmp_path)
 
 
