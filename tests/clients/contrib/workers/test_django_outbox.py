@@ -51,9 +51,11 @@ backend = api.task_backends["default"]
 client = coterie.Client()
 queue = client.queue(f"{NAMESPACE}.default")
 
+runs = []
+
 @api.tasks.task
 def note(label):
-    return label
+    runs.append(label)
 
 def migrate():
     for database in connections:
@@ -231,7 +233,8 @@ def test_a_row_that_is_sent_twice_runs_once(run, result_ttl_s):
                 assert [backend.is_duplicate(one) for one in (second, first, second)] == [0, 1, 0]
                 backend.send_leftovers(everything=True)
         assert len(sent()) == 2
-        assert backend.send_leftovers(everything=True) == 1 and not rows()
+        call_command("coterie_worker", "--batch")
+        assert runs == ["once"] and not sent() and not rows()
     """
     run(program, result_ttl_s)
 
