@@ -20,6 +20,7 @@ from coterie.clients.locks import barrier, condition, election, event, rlock, se
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "api.md").read_text()
 PROSE = re.sub(r"```.*?```", "", PAGE, flags=re.DOTALL)
 SIGNATURE = re.compile(r"(?:(c|coterie|t|q)\.)?\.?(\w+)\((.*)\)(?: -> .+)?")
+LOCKS = "Locks"
 
 Parameters = list[tuple[str, Any, Any]]
 
@@ -114,8 +115,10 @@ def test_methods_are_as_the_page_says(name: str) -> None:
             assert re.search(rf"\b{method}\(", PAGE), method
             continue
         found = listed(inspect.signature(function))
-        if found != page_signature(method):
-            differing[method] = (found, page_signature(method))
+        # A message has a `release` too.
+        page = page_signature(method, section=LOCKS if method == "release" else "")
+        if found != page:
+            differing[method] = (found, page)
     assert differing == {}
 
 
@@ -214,7 +217,7 @@ def test_an_error_has_the_bases_of_the_page(name: str) -> None:
 
 def test_the_page_is_read_rightly() -> None:
     assert [name for name, _, _ in page_signature("acquire")] == ["blocking", "timeout"]
-    assert [name for name, _, _ in page_signature("release")] == []
+    assert [name for name, _, _ in page_signature("release", section=LOCKS)] == []
     assert page_signature("acquire")[1][2] == -1
     with pytest.raises(AssertionError, match="says nothing of nonsense"):
         page_signature("nonsense")

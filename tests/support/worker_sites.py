@@ -75,10 +75,10 @@ class Site:
         self.directory = directory
 
     @contextlib.contextmanager
-    def worker(self):
-        """Start the workers, and yield the first command's process."""
+    def worker(self, **changes):
+        """Start the workers, and yield the first command's process. `changes` are options."""
         path = os.pathsep.join([str(TESTS), *sys.path])
-        env = {"APP_OPTIONS": json.dumps(self.options), "PYTHONPATH": path}
+        env = {"APP_OPTIONS": json.dumps(self.options._replace(**changes)), "PYTHONPATH": path}
         with contextlib.ExitStack() as stack:
             commands = self.framework.worker_commands(self.options)
             groups = [process_group(one, self.directory, **env) for one in commands]

@@ -179,15 +179,13 @@ def test_a_job_that_a_worker_cannot_run_waits_for_one_that_can(site_on, cluster)
     foreign = [b"\xff", b"[]", b"{}"]
     site.queue.put_many(foreign)
     new = site.app.send("count", [(1,)])
-    site.options = site.options._replace(lacks="count")
     site.touch("go")
-    with site.worker():
+    with site.worker(lacks="count"):
         assert site.app.results(site.app.send("hold")) == ["held"]
         until(lambda: site.queue.stats()["delivered"] > 20, "more offers than max_deliveries")
         before = site.queue.stats()["delivered"]
         holds_for(1, lambda: site.queue.stats()["delivered"] < before + 50)
     assert "for another worker" in "".join(site.lines("log"))
-    site.options = site.options._replace(lacks="")
     with site.worker() as worker:
         assert site.app.results(new) == [1]
         worker.terminate()
