@@ -75,10 +75,11 @@ class Site:
         self.directory = directory
 
     @contextlib.contextmanager
-    def worker(self, **changes):
-        """Start the workers, and yield the first command's process. `changes` are options."""
+    def worker(self, lacks=""):
+        """Start the workers, and yield the first command's process."""
+        options = Options(*self.options[:-1], lacks=lacks)
         path = os.pathsep.join([str(TESTS), *sys.path])
-        env = {"APP_OPTIONS": json.dumps(self.options._replace(**changes)), "PYTHONPATH": path}
+        env = {"APP_OPTIONS": json.dumps(options), "PYTHONPATH": path}
         with contextlib.ExitStack() as stack:
             commands = self.framework.worker_commands(self.options)
             groups = [process_group(one, self.directory, **env) for one in commands]
