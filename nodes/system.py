@@ -23,6 +23,8 @@ _LIBC = ctypes.CDLL(None)
 _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
 _M_MMAP_THRESHOLD, _M_ARENA_MAX = -3, -8
 _STATM_RESIDENT, _STATM_DATA = 1, 5
+_PTHREAD_ATTR_LONGS = 16
+"""More than a `pthread_attr_t` takes on any architecture."""
 
 monotonic_s = partial(time.clock_gettime, _CLOCK)
 """Seconds, monotonic; on Linux time spent suspended counts too."""
@@ -83,6 +85,11 @@ def map_large_blocks() -> None:
 def use_small_stacks() -> None:
     """Call it before any thread starts. `ulimit -d` and `-v` count each stack, used or not."""
     threading.stack_size(THREAD_STACK_BYTES)
+    if _IS_GLIBC:  # for libzmq's threads
+        attributes = (ctypes.c_long * _PTHREAD_ATTR_LONGS)()
+        _LIBC.pthread_attr_init(attributes)
+        _LIBC.pthread_attr_setstacksize(attributes, ctypes.c_size_t(THREAD_STACK_BYTES))
+        _LIBC.pthread_setattr_default_np(attributes)
 
 
 def release_free_memory() -> None:

@@ -1,7 +1,7 @@
 """Measures a node's memory against its limit, and divides it between queues and caches.
 
-All that the node holds apart from its buffers must stay below `state_limit`. The engine admits
-operations by that measure (`protocols/limits/memory.py`).
+All that the node holds apart from its buffers and connections must stay below `state_limit`. The
+engine admits operations by that measure (`protocols/limits/memory.py`).
 
 Queues and caches that have no setting draw on one pool: the limit of each is what the other leaves.
 Each refuses its large users an eighth before its limit, so a runaway writer of one kind leaves
@@ -22,9 +22,11 @@ from ..config.configuration import NodeConfiguration
 from .buffers import Buffers
 from .machine import available_bytes
 from .meter import Meter
-from .shares import IDLE_BYTES, LEAST, MIB, pool_of
+from .shares import CONNECTIONS_BYTES, IDLE_BYTES, LEAST, MIB, SMALLEST_NODE_BYTES, pool_of
 
-LEAST_STATE_SHARE, MOST_STATE_SHARE = 0.7, 0.9
+STATE_SHARE = 0.9
+UNDERSIZED_STATE_SHARE = 0.7
+"""A node below the smallest size would otherwise have too little even for the idle process."""
 
 RESERVE_DIVISOR = 20
 
@@ -64,9 +66,14 @@ def _limit(available: int, left: int) -> int:
 
 
 def state_limit(available: int) -> int:
-    """What a node may hold apart from its buffers. The rest is for those, and for a restart."""
-    most = min(available - sum(LEAST), int(available * MOST_STATE_SHARE))
-    return max(most, int(available * LEAST_STATE_SHARE))
+    """What a node may hold. The rest is for its buffers and its connections, or for a restart.
+
+    Clients may connect after the node has filled, so their part stays free even without them.
+    """
+    kept = sum(LEAST) + CONNECTIONS_BYTES
+    if available < SMALLEST_NODE_BYTES:
+        return min(SMALLEST_NODE_BYTES - kept, int(available * UNDERSIZED_STATE_SHARE))
+    return min(available - kept, int(available * STATE_SHARE))
 
 
 def _pool(available: int, uncounted: int) -> int:
@@ -199,6 +206,7 @@ class MemoryBudget:
         """`counted` are the bytes that the pool knows of."""
         available = self.available
         passing = self.buffered_bytes() - self.buffers.lasting_bytes()
+        passing += min(CONNECTIONS_BYTES, self.buffers.connections.used())
         limit, resident_max = state_limit(available), int(available * RESIDENT_SHARE)
         reserve = min(available // RESERVE_DIVISOR, RESERVE_MAX)
         self._uncounted = self._meter.uncounted(counted + passing, resident_max)

@@ -33,6 +33,8 @@ class Buffers:
             idempotency_records=own.idempotency_records,
             plugin_outlines=own.plugin_outlines,
         )
+        self.connections = Allowance()
+        """Those of ZeroMQ. Beyond `CONNECTIONS_BYTES` they count as state, so this has no limit."""
         self.tls_connections = Allowance()
         """The gateway's connections with TLS take from what the pool has free."""
         self._shares = self._when_full = MOST

@@ -14,6 +14,9 @@ _LIMIT_FILES = {1: ("memory.limit_in_bytes", "memory.stat"), 2: ("memory.max", "
 """By cgroup version. `memory.stat` has the limit of ancestors that a container cannot see, such as
 an ECS task. Above `memory.high`, the kernel stalls a process."""
 
+UNTOUCHED_BYTES = 40 << 20
+"""What the stacks and the connections of 400 clients map, but do not use."""
+
 _LIMIT = re.compile(r"^(?:hierarchical_memory_limit )?(\d+)$", re.MULTILINE)
 _ESCAPE = re.compile(r"\\([0-7]{3})")
 
@@ -80,8 +83,9 @@ def _resource_limits(root: Path, freed: int) -> Iterator[int]:
             pages = _read(root / "proc/self/statm").split()
             unused = max(0, int(pages[column]) - int(pages[1])) if pages else 0
             unused *= resource.getpagesize()
+            expected = max(unused, UNTOUCHED_BYTES) if pages else 0
             # The heap may have shrunk already, so an eighth stays for the stacks.
-            unusable = max(unused - freed, min(unused, limit // 8))
+            unusable = max(unused - freed, min(expected, limit // 8))
             yield limit - min(unusable, limit // 4)
 
 

@@ -24,8 +24,8 @@ CPU_SHARE = 0.005
 """Samples are at least `SAMPLE_S` apart, and take at most this much of the time."""
 
 STACKS_BYTES = 32 << 20
-"""Threads and libraries map memory too: the first HTTP request starts two threads of libzmq, with
-8 MiB each. Only more growth than this shows that arenas were full."""
+"""Threads and libraries map memory too: the first HTTP request starts two threads of libzmq.
+Only more growth than this shows that arenas were full."""
 
 
 class Sample(NamedTuple):

@@ -18,7 +18,10 @@ IDLE_BYTES = 72 * MIB
 """The interpreter and its libraries, with the HTTP gateway."""
 
 CONNECTIONS_BYTES = 32 * MIB
-"""The sockets and sessions of 400 clients. More of them shrink the pool (`budget.py`)."""
+"""The sockets of 400 clients. More of them count as state (`budget.py`)."""
+
+CONNECTION_BYTES = 32 << 10
+"""What libzmq keeps resident for one. A busy client has two or three."""
 
 POOL_SHARE = 0.85
 POOL_DEDUCTION_BYTES = 96 * MIB

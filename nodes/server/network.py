@@ -16,6 +16,7 @@ from ..access.control import AccessControl
 from ..descriptors import freed_by, with_descriptors
 from ..engine.assembly import attach_client_names, attach_output
 from ..memory.buffers import Buffers
+from ..memory.shares import CONNECTION_BYTES
 from ..monitoring import logs
 from ..monitoring.clients import ClientTracker
 from ..monitoring.counters import Counters
@@ -63,6 +64,9 @@ class Network:
                 published=allowances.publications,
             )
             undo.callback(sockets.close)
+            buffers.connections.count(
+                lambda: CONNECTION_BYTES * sum(sockets.connections().values())
+            )
             sockets.connection_limit.on_change = self._on_connection_limit
             held.enter_context(freed_by(sockets.connection_limit.enforce))
             self.http = with_descriptors(http_socket, configuration)

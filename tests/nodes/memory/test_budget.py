@@ -9,6 +9,7 @@ from coterie.nodes.memory import budget as memory_budget
 from coterie.nodes.memory.budget import MemoryBudget, divide
 from coterie.nodes.memory.buffers import Buffers
 from coterie.nodes.memory.machine import available_bytes
+from coterie.nodes.memory.shares import CONNECTIONS_BYTES
 from coterie.protocols.mesi.memory import Memory
 from coterie.protocols.plugin_hosting.state_size import StateSize
 
@@ -170,7 +171,7 @@ def test_other_memory_in_use_lowers_the_limit_of_the_pool(monkeypatch):
 
 @pytest.mark.parametrize(
     ("available_mib", "short_mib", "limit_mib"),
-    [(128, 83, 89), (256, 173, 186), (1024, 870, 921), (16_384, 14_489, 14_745)],
+    [(128, 83, 89), (250, 141, 154), (256, 141, 154), (1024, 870, 921), (16_384, 14_489, 14_745)],
 )
 def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     monkeypatch, available_mib, short_mib, limit_mib
@@ -179,9 +180,10 @@ def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     meter = FixedMeter()
     budget = new_budget(meter=meter)
     budget.allowances.log_tail.count(lambda: 30 * MIB)
+    budget.buffers.connections.count(lambda: 40 * MIB)
 
     def use_at(held_mib):
-        meter.in_use = (held_mib + 30) * MIB
+        meter.in_use = (held_mib + 30) * MIB + CONNECTIONS_BYTES
         budget.update(members=1)
         return budget.use
 
@@ -212,7 +214,7 @@ def test_a_plugins_large_chunks_count_before_a_snapshot_needs_them(monkeypatch):
     meter, state_size, rows = FixedMeter(), StateSize(), 60
     budget = new_budget(meter=meter)
     budget.allowances.plugin_snapshots.count(lambda: state_size.snapshot_bytes(lambda: rows))
-    meter.in_use = (60 + rows) * MIB
+    meter.in_use = (50 + rows) * MIB
 
     def is_short():
         budget.update(members=1)
@@ -241,7 +243,7 @@ def test_volatile_values_give_way_before_the_node_is_short(monkeypatch):
     cache = Memory(99 * GIB, int, allowances.caches, allowances.volatile_caches)
     allowances.volatile_caches.count(lambda: cache.volatile)
     cache.volatile = 50 * MIB
-    meter.in_use = 170 * MIB
+    meter.in_use = 138 * MIB
     budget.update(members=1)
     assert not budget.use.is_short and cache.excess() == 4 * MIB
 
@@ -284,7 +286,7 @@ def test_an_idle_node_reads_its_limits_less_often_until_it_has_work():
 
 @pytest.mark.parametrize(
     ("mapped_mib", "freed_mib", "available_mib"),
-    [(380, 0, 288), (380, 260, 336), (380, 240, 324), (120, 260, 344)],
+    [(380, 0, 288), (380, 260, 336), (380, 240, 324), (120, 260, 344), (90, 0, 344)],
 )
 def test_new_data_can_reuse_the_heap_of_deleted_data_under_a_resource_limit(
     tmp_path, monkeypatch, mapped_mib, freed_mib, available_mib

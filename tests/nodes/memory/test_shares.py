@@ -43,6 +43,7 @@ HOLDERS = {
     "nodes/gateway/pacing.py BULK_IN_FLIGHT_BYTES": "http_uploads",
     "nodes/memory/upkeep.py SMALL_NODE_BYTES": NO_MEMORY,
     "nodes/memory/meter.py STACKS_BYTES": NO_MEMORY,
+    "nodes/memory/machine.py UNTOUCHED_BYTES": NO_MEMORY,
     "protocols/plugin_hosting/state_size.py SMALL_BYTES": NO_MEMORY,
     "nodes/server/bulk_output.py turn_bytes": "unsent_output",
     "nodes/server/fair_queue.py unwritten_bytes": "requests",

@@ -31,6 +31,22 @@ def test_threads_share_one_heap():
     assert stats.count("Arena ") == 1
 
 
+START_ZEROMQ = """
+import zmq
+from coterie.nodes.system import mapped_bytes, use_small_stacks
+
+use_small_stacks()
+before = mapped_bytes()
+socket = zmq.Context().socket(zmq.DEALER)
+print((mapped_bytes() - before) >> 20)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_the_two_threads_of_libzmq_get_small_stacks():
+    assert 4 <= int(subprocess.check_output([sys.executable, "-c", START_ZEROMQ])) <= 6
+
+
 @pytest.fixture
 def ext4(tmp_path):
     image, path = tmp_path / "image", tmp_path / "mounted"
