@@ -116,6 +116,23 @@ def test_an_event_waiter_is_woken_though_it_is_cleared_at_once(
     assert not event.is_set()
 
 
+def test_a_condition_gets_its_lock_back_after_a_refusal(client, other, name, monkeypatch):
+    lock = client.lock(name)
+    kind, refusals = type(lock._impl), [coterie.Busy("node1 is short of memory")] * 2
+    acquire_for = kind._acquire_for
+
+    async def refuse_first(*arguments):
+        if refusals:
+            raise refusals.pop()
+        return await acquire_for(*arguments)
+
+    condition = client.condition(lock)
+    with condition:
+        monkeypatch.setattr(kind, "_acquire_for", refuse_first)
+        assert condition.wait(0.01) is False
+        assert not refusals and not other.lock(name).acquire(blocking=False)
+
+
 def test_a_condition_gives_an_upgraded_lock_back_as_it_was(
     cluster: coterie.LocalCluster, client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
