@@ -186,6 +186,19 @@ def test_measured_memory_is_charged_to_the_partition_with_the_plugins_data(site)
     assert sizes[0].other + sizes[1].other == pytest.approx(measured, abs=4)
 
 
+@pytest.mark.parametrize(("placement", "copies"), [("partitioned", 0), ("control", 1)])
+def test_a_node_keeps_memory_for_a_second_copy_of_group_0s_plugins(monkeypatch, placement, copies):
+    monkeypatch.setattr(Blobs, "placement", placement)
+    site = Site()
+    where = {"key": "k"} if placement == "partitioned" else {}
+    call = site.client.submit("blobs", Store("a", LARGE), None, **where)
+    site.client.turn()
+    site.until(lambda: call.completed, 5)
+    site.wait(1)
+    needs = [node.engine.hosted._snapshot_bytes() for node in site.nodes.values()]
+    assert [need // len(LARGE) for need in needs] == [copies] * 3
+
+
 def test_a_snapshot_corrects_the_estimate():
     size = StateSize()
     size.on_applied(1_000_000)
