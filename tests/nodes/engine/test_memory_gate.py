@@ -203,6 +203,20 @@ def test_a_large_cache_cannot_grow_but_can_shrink(site):
     assert site.ask(client, mesi.Delete("large", "b")).done
 
 
+def test_a_table_shrinks_after_its_rows_have_gone(site, monkeypatch):
+    monkeypatch.setattr("coterie.protocols.replica.shrinking.SPARE_BYTES", 0)
+    keeper, client = site.worker(), site.holder_of_many_locks()
+    site.ask(keeper, lock.Acquire("b"), lock.Acquire("a"))
+    client.close()
+    site.wait(1)
+    node = site.follower()
+    holders = node.engine.replicas[CONTROL].machines["lock"].index.holders
+    before = holders.__sizeof__()
+    node.measure(RELIEVED)
+    assert list(holders) == ["b", "a"] and holders.__sizeof__() < before // 10
+    node.engine.check()
+
+
 def test_subscriptions_are_state_too(site):
     client = site.worker()
     topics = tuple(f"topic/{n}" for n in range(SMALL_FEED_TOPICS))
