@@ -20,8 +20,8 @@ IDLE_BYTES = 72 * MIB
 CONNECTIONS_BYTES = 32 * MIB
 """The sockets of 400 clients. More of them count as state (`budget.py`)."""
 
-CONNECTION_BYTES = 32 << 10
-"""What libzmq keeps resident for one. A busy client has two or three."""
+CONNECTION_BYTES = 64 << 10
+"""What libzmq allocates for one. A busy client has two."""
 
 POOL_SHARE = 0.85
 POOL_DEDUCTION_BYTES = 96 * MIB
