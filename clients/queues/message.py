@@ -105,6 +105,11 @@ class BaseMessage:
         self.token: int = delivery.token
 
     @property
+    def is_last_delivery(self) -> bool:
+        """Whether a nack or an expired lease would make this message a dead letter."""
+        return self._lease.delivery.last
+
+    @property
     def body(self) -> Any:
         """The payload. A codec decodes it on first access, so a malformed body raises in the
         handler, where the message can still be settled."""

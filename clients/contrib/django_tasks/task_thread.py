@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import time
 from collections.abc import Callable
 from functools import partial
 from inspect import iscoroutinefunction
@@ -13,7 +14,6 @@ from typing import Any
 from django import db  # type: ignore[import-untyped]
 
 from ...queues.time_limit import CLEANUP_S, HandlerThread, TimeLimit
-from ...runtime.clock import now
 from .api import task_finished, task_started, tasks
 from .event_loop import SharedLoop
 from .records import TaskResult
@@ -29,7 +29,7 @@ class TaskThread:
     def __init__(
         self, sender: type, loop: SharedLoop, limit_s: float, *, in_transaction: bool
     ) -> None:
-        self.limit = TimeLimit(limit_s, 1, now) if limit_s else None
+        self.limit = TimeLimit(limit_s, 1, time.monotonic) if limit_s else None
         self._sender = sender
         self._loop = loop
         self._in_transaction = in_transaction

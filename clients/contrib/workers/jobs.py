@@ -100,7 +100,7 @@ class Job:
     @property
     def is_last(self) -> bool:
         """Whether a nack or a crash would make it a dead letter, by the queue's current limit."""
-        return self.message._lease.delivery.last
+        return self.message.is_last_delivery
 
     def load(self) -> None:
         """Read the copy that a retry has left."""

@@ -12,6 +12,9 @@ from coterie.clients.contrib.urls import parse_worker_url
 SHARED = ("workers", "urls")
 """Parts of all three adapters, which the same rule holds for."""
 
+RULES_OF_CONSUME = ("coterie.clients.queues.time_limit", "coterie.clients.queues.jitter")
+"""They reach no cluster. The adapters share them with `consume`, so that each exists once."""
+
 
 def private_uses(source, package, adapter="dramatiq"):
     """Imports of coterie's internals, and private attributes that the source does not define."""
@@ -38,7 +41,7 @@ def is_private(name):
 def may_import(module, name, adapter):
     if module.startswith(tuple(f"coterie.clients.contrib.{one}" for one in (adapter, *SHARED))):
         return True
-    if not module.startswith("coterie"):
+    if module in RULES_OF_CONSUME or not module.startswith("coterie"):
         return not is_private(name)
     imported = getattr(importlib.import_module(module), name)
     return name in coterie.__all__ and imported is getattr(coterie, name)
