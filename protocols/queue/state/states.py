@@ -42,6 +42,7 @@ TRANSITIONS = (
     Transition([PREFETCHED, LEASED, READY], "nack", [READY, DELAYED], _LATE),
     Transition([LEASED], "nack", [DEAD], "After `max_deliveries`"),
     Transition([PREFETCHED, LEASED], "release", [READY], "The delivery does not count"),
+    Transition([PREFETCHED, LEASED, READY], "release", [DELAYED], f"With a delay. {_LATE}"),
     Transition([PREFETCHED, LEASED, READY], "reject", [DEAD], _LATE),
     Transition([PREFETCHED, LEASED], "deadline", [READY], "The lease expired"),
     Transition([LEASED], "deadline", [DEAD], "The lease expired after `max_deliveries`"),

@@ -67,6 +67,7 @@ def test_every_duration_may_be_a_timedelta(cluster):
         queue = call(c, "queue", name)
         call(queue, "put", b"delayed", ttl=2 * MINUTE)
         queue.put_many([b"a", b"b"], ttl=MINUTE, timeout=MINUTE, delay=timedelta(0))
+        call(call(queue, "get"), "release", duration=INSTANT)
         call(call(queue, "get"), "nack")
         call(call(queue, "get_many", 1)[0], "extend")
         queue.configure(visibility=2 * MINUTE)
