@@ -183,12 +183,8 @@ class AsyncClient:
         return AsyncQueue(self._channel, name, codec=codec)
 
     @on_loop()
-    async def queues(self) -> list[dict[str, Any]]:
-        """Return the `stats()` of every queue, sorted by name."""
-        return await all_queues(self._driver)
-
-    @on_loop()
-    async def _queues(self, prefix: str) -> list[dict[str, Any]]:
+    async def queues(self, prefix: str = "") -> list[dict[str, Any]]:
+        """Return the `stats()` of each queue whose name begins with `prefix`, sorted by name."""
         return await all_queues(self._driver, prefix)
 
     @on_loop()

@@ -257,7 +257,6 @@ class Client:
         return Topic(self._channel, name, codec)
 
     queues = blocking(AsyncClient.queues)
-    _queues = blocking(AsyncClient._queues)
     _replicas = blocking(AsyncClient._replicas)
     caches = blocking(AsyncClient.caches)
     locks = blocking(AsyncClient.locks)

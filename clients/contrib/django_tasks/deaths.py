@@ -9,10 +9,12 @@ from __future__ import annotations
 import time
 from datetime import datetime
 
-from ...queues.queue import PEEK_MAX, Queue
+from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
 from ..workers.unclaimed import UNCLAIMED_S
 from .records import Record
+
+PAGE = 1_000
 
 
 class WorkerLost(Exception):
@@ -28,7 +30,7 @@ def dead_letter_of(record: Record, queue: Queue) -> PeekedMessage | None:
     if _idle_s(record) < UNCLAIMED_S:
         return None
     after = None
-    while page := queue.dead_letters(PEEK_MAX, after=after):
+    while page := queue.dead_letters(PAGE, after=after):
         for letter in page:
             if _belongs_to(record, letter):
                 return letter

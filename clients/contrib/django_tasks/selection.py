@@ -37,7 +37,7 @@ class Selection:
         if not self.is_open:
             return
         site = self._backend.site
-        for found in site.client._queues(site.url.prefix):
+        for found in site.client.queues(site.url.prefix):
             name = found["name"].removeprefix(site.url.prefix)
             is_new = name and name not in self.names and name not in self._excluded
             if is_new and found["ready"] and self._has_task(name):

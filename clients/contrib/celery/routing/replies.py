@@ -63,7 +63,7 @@ class Replies:
 
     def stored(self) -> set[str]:
         prefix = self._cluster.prefix
-        queues = self._cluster.client._queues(prefix + PREFIX)
+        queues = self._cluster.client.queues(prefix + PREFIX)
         return set(filter(is_unbound, (one["name"].removeprefix(prefix) for one in queues)))
 
     def delete_if_unused(self, name: str) -> None:

@@ -339,6 +339,9 @@ def test_settings_belong_to_the_queue_and_not_to_a_client(
     with pytest.raises(ValueError, match="on_full"):
         q.configure(on_full="explode")
     (found,) = [found for found in client.queues() if found["name"] == name]
+    assert [one["name"] for one in client.queues(name)] == [name]
+    with pytest.raises(TypeError):
+        client.queues(5)
     assert found["partition"] in range(1, 13) and found["primary"].startswith("node")
 
 
