@@ -11,7 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ....bus.frame import Kind
-from ....protocols.errors import NOT_REMEMBERED, Code
+from ....protocols.errors import Code
+from ....protocols.limits.catalog import MEMORY
 from ....protocols.plugin import Failure, Message, Result
 from .cluster import Cluster
 from .node import engines_of
@@ -84,8 +85,8 @@ class RawClient:
         if self._pending is None or response.sequences != [self._sequence]:
             return
         result = response.results[0]
-        if isinstance(result, Failure) and NOT_REMEMBERED in result.detail:
-            return  # Another copy may be applied, so only a resend gives the outcome.
+        if isinstance(result, Failure) and MEMORY.step in result.text:
+            return  # A shortage passes, and the retry timer resends it.
         if isinstance(result, Failure) and result.code in RETRYABLE:
             self.leader_hint = result.detail[0] if result.detail else ""
             return  # the retry timer resends it
