@@ -20,6 +20,7 @@ import zmq
 
 from ...bus import timers
 from ...bus.routes import Way
+from ...bus.signals import reraise_if_from_signal
 from ...bus.zeromq.options import RawSocket
 from ...protocols.plugin import Plugin, Query
 from ..core.core import CONTROL_PLUGINS, Call, Core
@@ -340,8 +341,10 @@ class Driver:
 
     def _post(self, step: Callable[..., object], *args: object) -> None:
         if (loop := self.loop) is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has closed
+            try:
                 loop.call_soon_threadsafe(step, *args)
+            except RuntimeError as error:  # the loop has closed
+                reraise_if_from_signal(error)
 
     def locate(self) -> None:
         """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
