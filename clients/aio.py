@@ -185,6 +185,8 @@ class AsyncClient:
     @on_loop()
     async def queues(self, prefix: str = "") -> list[dict[str, Any]]:
         """Return the `stats()` of each queue whose name begins with `prefix`, sorted by name."""
+        if not isinstance(prefix, str):
+            raise TypeError(f"a prefix must be a string, not {prefix!r:.100}")
         return await all_queues(self._driver, prefix)
 
     @on_loop()
