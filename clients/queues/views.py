@@ -47,7 +47,13 @@ class _PeekedFields(NamedTuple):
 
 
 class PeekedMessage(_PeekedFields):
-    """A message that was read without a lease. `reason` says why it is a dead letter."""
+    """A message that was read without a lease. `reason` says why it is a dead letter.
+
+    ```python
+    for letter in queue.dead_letters(10):
+        print(letter.id, letter.reason)
+    ```
+    """
 
     failure: LastFailure | None = None
     """Not part of the tuple, which programs may unpack."""
