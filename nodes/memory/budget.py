@@ -41,6 +41,9 @@ PROMISED_SHARE = 0.75
 DIVIDE_S = 0.05
 """While the node is busy. With older limits, two fast writers could both take the free memory."""
 
+GROWTH_BYTES_PER_S = 2 << 30
+"""No node's state grows this fast. So a node with much free memory can measure less often."""
+
 IDLE_UPDATE_S = 10.0
 """How often a node without requests or writes reads its limits, which takes several files."""
 
@@ -142,8 +145,10 @@ class MemoryBudget:
         with `activity`, so an idle node does nothing."""
         if now < self._divide_at or not self.available or activity == self._divided_activity:
             return False
-        self._divide_at, self._divided_activity = now + DIVIDE_S, activity
         self._divide()
+        free = self.use.limit - self.use.reserve - self.use.used
+        self._divide_at = now + max(DIVIDE_S, free / GROWTH_BYTES_PER_S)
+        self._divided_activity = activity
         return True
 
     def capacity(self, disk: int) -> Capacity:
@@ -203,7 +208,7 @@ class MemoryBudget:
         return limits
 
     def _measure(self, counted: int) -> None:
-        """`counted` are the bytes that the pool knows of."""
+        """Update `use`. `counted` are the bytes that the pool knows of."""
         available = self.available
         passing = self.buffered_bytes() - self.buffers.lasting_bytes()
         passing += min(CONNECTIONS_BYTES, self.buffers.connections.used())

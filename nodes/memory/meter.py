@@ -43,7 +43,7 @@ def take_sample() -> Sample:
 
 
 class Meter:
-    """Create it before the node loads its data."""
+    """Measures the use. Create it before the node loads its data."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Meter:
         clock: Callable[[], float] = monotonic_s,
     ) -> None:
         self.resident_bytes = 0
-        """As of the last `uncounted`."""
+        """The resident size at the last call of `uncounted`."""
         self._sample = sample
         self._resident = resident
         self._clock = clock

@@ -49,7 +49,7 @@ class MemoryRule:
         return None
 
     def _held(self) -> int:
-        """The estimate is made once a turn, because it asks each machine."""
+        """The plugin's memory on this node. It asks each machine, so only once a turn."""
         if self._estimated_s != self._port.now():
             self._estimated_s = self._port.now()
             guests = [plugins_of(one).guests.get(self._plugin) for one in self._replicas.values()]

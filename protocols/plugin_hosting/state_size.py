@@ -20,7 +20,7 @@ SMALL_BYTES = 4 << 20
 
 
 class StateSize:
-    """One machine's. It is not replicated."""
+    """The estimate for one machine. It is not replicated."""
 
     def __init__(self) -> None:
         self._saved_bytes = 0
@@ -63,7 +63,7 @@ class StateSize:
         return measured()
 
     def estimate(self, rows: int) -> int:
-        """The bytes of the machine, which now has so many rows."""
+        """Estimate the memory of the machine, in bytes, from its present number of rows."""
         return self._encoded_bytes(rows) + rows * RECORD_BYTES
 
     def snapshot_bytes(self, count_rows: Callable[[], int]) -> int:

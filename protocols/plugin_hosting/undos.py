@@ -21,7 +21,7 @@ EXPECTED_MAX = 16_384
 
 
 class ExpectedUndos:
-    """Those of one plugin on one node. They are not replicated."""
+    """The undos that one plugin may still get on one node. They are not replicated."""
 
     def __init__(self, messages: RoundTrip) -> None:
         self._messages = messages

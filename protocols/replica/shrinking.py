@@ -19,9 +19,11 @@ def shrink_tables(control: Replica) -> None:
     own = [one for name, one in control.machines.items() if name not in control.hosting.guests]
     tables = [table for machine in own for table in hook(machine, MachineHooks.release)()]
     for table in (control.windows, *tables):
-        if isinstance(table, dict) and table.__sizeof__() > SPARE_BYTES + ROW_BYTES_MAX * len(
-            table
-        ):
+        if isinstance(table, dict) and _is_sparse(table):
             rows = list(table.items())
             table.clear()
             table.update(rows)
+
+
+def _is_sparse(table: dict[object, object]) -> bool:
+    return table.__sizeof__() > SPARE_BYTES + ROW_BYTES_MAX * len(table)

@@ -109,8 +109,8 @@ class SessionPlugin(ValidatingPlugin):
         return SessionTable() if group == CONTROL else None
 
     def adds_state(self, request: Request, opening: OpenSession) -> bool:
-        """Only a principal's session counts. A client needs its own to delete a fence or to release
-        a lock by force, and that takes far less memory than its connection."""
+        """Whether the session is a principal's. A client's own is always admitted, because it needs
+        that to free memory, and it takes far less than the client's connection."""
         return bool(request.principals)
 
     def is_small_user(self, request: Request, opening: OpenSession) -> bool:

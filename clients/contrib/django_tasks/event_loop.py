@@ -37,7 +37,7 @@ class _CallersThread(Executor):
 
 
 class SharedLoop:
-    """Runs on a thread of its own until `close`."""
+    """An event loop that runs on a thread of its own until `close`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()

@@ -132,6 +132,17 @@ def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     assert (queue.quotas.memory_bytes, queue.quotas.resident_bytes) == (40 * MIB, 10 * MIB)
 
 
+def test_a_busy_node_measures_more_often_as_it_fills(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 8 * GIB)
+    budget = new_budget()
+    budget.update(members=1)
+    assert budget.on_turn(1.0, activity=1)
+    assert not budget.on_turn(2.0, activity=2)
+    budget.allowances.caches.count(lambda: 7 * GIB)
+    assert budget.on_turn(5.0, activity=3)
+    assert budget.on_turn(5.1, activity=4)
+
+
 @pytest.mark.parametrize(
     ("flags", "queues", "caches"),
     [
