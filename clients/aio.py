@@ -176,6 +176,8 @@ class AsyncClient:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
+        group_concurrency: int = 1,
+        max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
     ) -> AsyncQueue:

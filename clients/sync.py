@@ -225,6 +225,8 @@ class Client:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
+        group_concurrency: int = 1,
+        max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
     ) -> Queue:
@@ -241,6 +243,8 @@ class Client:
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
             dead_retention: Seconds after which a dead letter is deleted.
+            group_concurrency: How many messages of one group may be leased at once.
+            max_rate: How many messages all workers together may get, such as "20/s" or "100/15m".
             defaults: A library's own defaults, by setting. Each applies only while no program has
                 passed that setting.
             codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.

@@ -9,10 +9,12 @@ from contextlib import suppress
 from importlib.metadata import entry_points
 from typing import Any
 
+from ..clients.queues.calendar import next_match
 from ..protocols.allowances import Allowances
 from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
 from ..protocols.plugin_hosting.declared import guard_declarations
+from ..protocols.queue.plugin import QueuePlugin
 from ..protocols.records import Configuration
 from ..protocols.registry import builtin, discover
 from .config.configuration import NodeConfiguration
@@ -45,6 +47,8 @@ def installed(
             external=external,
             allowances=allowances,
         )
+    for queue in (plugin for plugin in ours if isinstance(plugin, QueuePlugin)):
+        queue.calendar = next_match
     theirs: list[Any] = discover(entry_points(group="coterie.protocols"))
     for plugin in theirs:
         guard_declarations(getattr(plugin, "name", ""), getattr(plugin, "messages", ()))

@@ -39,10 +39,14 @@ class KeyedQueue:
         self._name = queue.name
         self._digest = digest
 
-    async def put(self, rows: tuple[Row, ...]) -> Sequence[int]:
-        """Store all rows or none, and return their ids."""
+    async def put(
+        self, rows: tuple[Row, ...], key: str = "", replaces: bool = False
+    ) -> Sequence[int]:
+        """Store all rows or none, and return their ids. The other arguments are those of `Put`."""
         while rows:
-            result = await self._apply(Put(self._name, rows, atomic=True))
+            result = await self._apply(
+                Put(self._name, rows, atomic=True, key=key, replaces=replaces)
+            )
             if isinstance(result, Stored | StoredRange):
                 return result.ids
             if is_missing(result):

@@ -7,6 +7,7 @@ interrupted receive gives back whatever it leased.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import tzinfo
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar, Unpack
 
@@ -17,6 +18,8 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.admission import NAME_MAX
 from ...protocols.queue.messages import (
+    CHANGED_MAX,
+    CancelMessages,
     CauseCounts,
     Configure,
     ConfigureSettings,
@@ -25,24 +28,38 @@ from ...protocols.queue.messages import (
     Declaration,
     Declared,
     DeleteQueue,
+    DeleteSchedule,
     Discard,
     EndDelays,
     FindMessages,
     FoundMessages,
     GetStats,
+    ListSchedules,
     Peek,
     Peeked,
     Purge,
+    PutSchedule,
     QueueSettings,
     QueueStats,
     QueueStatsList,
     Redrive,
+    RescheduleMessages,
     ResolveByCause,
     Row,
+    Scheduled,
+    ScheduleList,
     Settlement,
 )
 from ...protocols.queue.settings import Sources, with_values
-from ..arguments import Duration, check_flag, check_integer, check_many, check_name, wait_of
+from ..arguments import (
+    Duration,
+    check_flag,
+    check_integer,
+    check_many,
+    check_name,
+    check_seconds,
+    wait_of,
+)
 from ..callbacks import keywords_only
 from ..codecs import Codec, encoder_of
 from ..core.core import Call
@@ -68,8 +85,10 @@ from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
 from .pausing import wait_for_workers
 from .requests import (
+    IfExists,
     PutOptions,
     check_deliverable,
+    check_key,
     check_one_body,
     field_of,
     library_declaration,
@@ -78,6 +97,7 @@ from .requests import (
     make_rows,
     settings_of,
 )
+from .schedules import Schedule, describe_schedule, schedule_row
 from .views import PeekedMessage, peeked, stats_dict
 
 PEEK_MAX = 1_000
@@ -112,7 +132,7 @@ def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
     return opened
 
 
-def _parse_id(text: str) -> int:
+def _parse_id(text: str | int) -> int:
     try:
         return int(text)
     except ValueError:
@@ -121,11 +141,28 @@ def _parse_id(text: str) -> int:
         raise TypeError(f"a {type(text).__name__} is not a message id: pass message.id") from None
 
 
-def _parse_after(text: str | None) -> int:
+def _parse_after(text: str | int | None) -> int:
     after = 0 if text is None else _parse_id(text)
     if not 0 <= after <= ID_MAX:
         raise ValueError(f"{text!r:.100} is not a message id")
     return after
+
+
+def _peek_count(count: int) -> int:
+    asks_for_all = hasattr(count, "__float__") and count > PEEK_MAX  # such as `math.inf`
+    if not asks_for_all and (count := check_integer("n", count)) < 1:
+        raise ValueError("n must be 1 or more")
+    return min(count, PEEK_MAX)
+
+
+def _named(call: str, ids: Iterable[str] | None, key: str | None) -> tuple[list[int], str]:
+    """Return the ids, or the key, by which a call names its messages."""
+    if (ids is None) == (key is None):
+        raise TypeError(f"{call} takes either a list of ids, or key=")
+    if ids is None:
+        return [], check_key(key)
+    check_many(call, "ids", ids)
+    return list(dict.fromkeys(map(_parse_after, map(_parse_id, ids)))), ""
 
 
 def _check_cause(cause: str, ids: list[str] | None) -> None:
@@ -204,6 +241,8 @@ class AsyncQueue(Named):
         dedup_id: str | None = None,
         group: str | None = None,
         headers: Mapping[str, str] | None = None,
+        key: str | None = None,
+        if_exists: IfExists = "keep",
     ) -> str:
         """Enqueue a message and return its id once a majority of replicas has it on disk.
 
@@ -215,8 +254,12 @@ class AsyncQueue(Named):
             ttl: Seconds after which the message is dropped.
             priority: From -128 to 127; higher is delivered first.
             dedup_id: Puts with the same id within five minutes enqueue one message.
-            group: Messages in a group are delivered in order, one at a time.
+            group: Messages in a group are delivered in order, one at a time, unless the queue has
+                a higher `group_concurrency`. Groups take turns.
             headers: Up to 64 string pairs, 16 KiB in total.
+            key: At most one message waits for each key. The key is free once a worker has it.
+            if_exists: If a message with the key waits, "keep" returns its id and puts nothing.
+                "replace" deletes it, and puts this one.
 
         Raises:
             Full: The queue, or a node that stores it, has no room.
@@ -231,7 +274,10 @@ class AsyncQueue(Named):
         row = make_row(body, delay, ttl, priority, dedup_id, group, headers, self._wall)
         if ttl is not None:
             check_deliverable(row)
-        return str((await self._put((row,), block, timeout, False))[0])
+        if key is None and if_exists == "keep":
+            return str((await self._put((row,), block, timeout, False))[0])
+        key, replaces = check_key(key, if_exists), if_exists == "replace"
+        return str((await self._put((row,), block, timeout, True, key, replaces))[0])
 
     async def put_nowait(self, /, body: Any, **same: Unpack[PutOptions]) -> str:
         """Enqueue a message without waiting for room. Takes the options of `put`."""
@@ -426,6 +472,111 @@ class AsyncQueue(Named):
         """Return the next `n` messages without leasing them (at most 1,000 and 1 MiB)."""
         return await self._peek(n, False)
 
+    async def find(
+        self, id: str | None = None, *, key: str | None = None, started: bool = False
+    ) -> PeekedMessage | None:
+        """Return the message with this id, in any state, or None if there is none.
+
+        `find(key=…)` returns the message with that key whose first delivery has not begun. With
+        `started`, it returns the newest with that key that is not dead.
+        """
+        if (id is None) == (key is None):
+            raise TypeError("find takes either an id, or key=")
+        query = Peek(self.name, id=_parse_after(id), key=check_key(key))
+        if not (query.id or query.key):
+            return None
+        query = replace(query, started=check_flag("started", started))
+        return next(iter(await self._peeked(query)), None)
+
+    async def delayed(
+        self, n: int = 100, *, after: PeekedMessage | str | None = None
+    ) -> list[PeekedMessage]:
+        """Return the `n` delayed messages that are due soonest (at most 1,000 and 1 MiB).
+
+        To continue, pass the last message as `after`, until the list is empty. Its id does too, but
+        the list then starts again if that message is no longer delayed.
+        """
+        last, due_us = (after.id, after._due_us) if isinstance(after, PeekedMessage) else (after, 0)
+        query = Peek(self.name, _peek_count(n), delayed=_parse_after(last), after=due_us)
+        return await self._peeked(replace(query, soonest=True))
+
+    async def cancel(self, ids: Iterable[str] | None = None, *, key: str | None = None) -> int:
+        """Delete the ready or delayed messages with these ids, or the one that waits for this key,
+        and return their count.
+
+        A message that is counted never starts. One that a worker already has is not counted.
+        """
+        numbers, key = _named("cancel", ids, key)
+        return await self._edit(CancelMessages(self.name, key=key), numbers)
+
+    async def reschedule(
+        self, ids: Iterable[str] | None = None, *, key: str | None = None, delay: Duration
+    ) -> int:
+        """Make the messages that `cancel` would delete due in `delay` seconds, and return their
+        count. With 0, they are ready at once.
+
+        A message keeps its id. One whose `ttl` would end first stays as it is, and is not counted.
+        """
+        numbers, key = _named("reschedule", ids, key)
+        delay_us = round(check_seconds("delay", delay) * 1e6)
+        return await self._edit(RescheduleMessages(self.name, (), key, delay_us), numbers)
+
+    async def _edit(self, operation: CancelMessages | RescheduleMessages, ids: list[int]) -> int:
+        count = 0
+        for start in range(0, 1 if operation.key else len(ids), CHANGED_MAX):
+            some = replace(operation, ids=tuple(ids[start : start + CHANGED_MAX]))
+            count += (await self._request(some, Counted, NOTHING)).count
+        return count
+
+    async def schedule(
+        self,
+        name: str,
+        body: Any,
+        *,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo | None = None,
+        ttl: Duration | None = None,
+        priority: int = 0,
+        group: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Schedule:
+        """Have the cluster put a message again and again, until `unschedule`.
+
+        Any number of processes may declare the same schedule. A new body or new options apply from
+        the next run, and only new times move that run. The other options are those of `put`.
+
+        Args:
+            name: Identifies the schedule within the queue.
+            body: As for `put`, but at most 64 KiB when encoded.
+            cron: When it runs, such as "30 2 * * *". A sixth field, in front, gives the seconds.
+            every: Seconds between its runs, in place of `cron`. The first is that far from now.
+            timezone: The time zone of `cron`, such as "Europe/Berlin". The default is UTC.
+        """
+        if self._encode is not None:
+            body = self._encode(body)
+        row = make_row(body, 0.0, ttl, priority, None, group, headers, self._wall)
+        declared = schedule_row(name, row, cron, every, timezone)
+        await self._declare(again=True)
+        stored: Scheduled = await self._request(PutSchedule(self.name, declared), Scheduled)
+        return describe_schedule(replace(declared, next_us=stored.next_us), self._loads)
+
+    async def schedules(self) -> list[Schedule]:
+        """Return the queue's schedules, sorted by name."""
+        found: list[Schedule] = []
+        page = ScheduleList((), more=True)
+        while page.more:
+            query = ListSchedules(self.name, found[-1].name if found else "")
+            page = await self._request(query, ScheduleList, ScheduleList(()))
+            found += [describe_schedule(one, self._loads) for one in page.schedules]
+        return found
+
+    async def unschedule(self, name: str) -> bool:
+        """Delete a schedule, and return False if there was none. Its waiting messages stay."""
+        check_name(name, "schedule")
+        counted: Counted = await self._request(DeleteSchedule(self.name, name), Counted)
+        return bool(counted.count)
+
     async def dead_letters(self, n: int = 100, *, after: str | None = None) -> list[PeekedMessage]:
         """Return the oldest `n` messages that were rejected or reached `max_deliveries` (at most
         1,000 and 1 MiB).
@@ -542,9 +693,16 @@ class AsyncQueue(Named):
             sources = Sources()
             if isinstance(self._defaults, PassedSettings):
                 sources = sources.declared(self._defaults.declaration)
-            settings, retention_us = with_values(DEFAULT_SETTINGS, sources.in_force())
+            values = sources.in_force()
+            settings, retention_us = with_values(DEFAULT_SETTINGS, values)
             status = QueueStats(self.name, settings, False, *(0,) * 13)
-            status = replace(status, dead_retention_us=retention_us, idle=0)
+            status = replace(
+                status,
+                dead_retention_us=retention_us,
+                idle=0,
+                group_concurrency=values["group_concurrency"],
+                max_rate=values["max_rate"],
+            )
         return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:
@@ -570,11 +728,11 @@ class AsyncQueue(Named):
     async def _peek(
         self, count: int, dead: bool, retrying: bool = False, after: int = 0
     ) -> list[PeekedMessage]:
-        asks_for_all = hasattr(count, "__float__") and count > PEEK_MAX  # such as `math.inf`
-        if not asks_for_all and (count := check_integer("n", count)) < 1:
-            raise ValueError("n must be 1 or more")
-        peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying, after=after)
-        found = await self._request(peek, Peeked, Peeked(()))
+        query = Peek(self.name, _peek_count(count), dead, retrying, after=after)
+        return await self._peeked(query)
+
+    async def _peeked(self, query: Peek) -> list[PeekedMessage]:
+        found = await self._request(query, Peeked, Peeked(()))
         return [peeked(seen, self._loads, self._wall) for seen in found.messages]
 
     async def _request(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
@@ -585,7 +743,13 @@ class AsyncQueue(Named):
         return expect(result, kind)
 
     async def _put(
-        self, rows: tuple[Row, ...], block: bool, timeout: Duration | None, atomic: bool
+        self,
+        rows: tuple[Row, ...],
+        block: bool,
+        timeout: Duration | None,
+        atomic: bool,
+        key: str = "",
+        replaces: bool = False,
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
         deadline = None if limit is None or not block else self._now() + limit
@@ -596,6 +760,8 @@ class AsyncQueue(Named):
             waits=limit != 0.0,
             deadline=deadline,
             atomic=atomic,
+            message_key=key,
+            replaces=replaces,
         )
         result = await self._channel.request(request, True)
         if type(result) is tuple:
@@ -657,8 +823,10 @@ class AsyncQueue(Named):
 
     # For the HTTP gateway, which builds rows itself and keeps no message objects.
 
-    async def _put_rows(self, rows: tuple[Row, ...]) -> list[str]:
-        ids = await self._put(rows, False, None, len(rows) > 1)
+    async def _put_rows(
+        self, rows: tuple[Row, ...], key: str = "", replaces: bool = False
+    ) -> list[str]:
+        ids = await self._put(rows, False, None, len(rows) > 1 or bool(key), key, replaces)
         return [str(number) for number in ids]
 
     async def _receive_for_another(self, count: int, limit: float) -> list[AsyncMessage]:
@@ -792,6 +960,13 @@ class Queue:
     pause = blocking(AsyncQueue.pause)
     resume = blocking(AsyncQueue.resume)
     peek = blocking(AsyncQueue.peek)
+    find = blocking(AsyncQueue.find)
+    delayed = blocking(AsyncQueue.delayed)
+    cancel = blocking(AsyncQueue.cancel)
+    reschedule = blocking(AsyncQueue.reschedule)
+    schedule = blocking(AsyncQueue.schedule)
+    schedules = blocking(AsyncQueue.schedules)
+    unschedule = blocking(AsyncQueue.unschedule)
     dead_letters = blocking(AsyncQueue.dead_letters)
     retrying = blocking(AsyncQueue.retrying)
     dead_causes = blocking(AsyncQueue.dead_causes)

@@ -5,6 +5,7 @@ Calls made in one turn share an operation, so one malformed row would fail the o
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from operator import index
@@ -12,6 +13,7 @@ from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.admission import COUNT_MAX
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Declaration, Row, SomeSettings
+from ...protocols.queue.state.pace import is_valid_rate
 from ..arguments import (
     Duration,
     check_integer,
@@ -25,6 +27,7 @@ from ..errors import TooLarge
 from ..runtime.host import WallClock
 
 OnFull = Literal["reject", "drop_oldest", "block"]
+IfExists = Literal["keep", "replace"]
 
 BODY_BYTES_MAX = 1024 * 1024
 HEADERS_MAX, HEADER_BYTES_MAX = 64, 16 * 1024
@@ -37,6 +40,8 @@ GET_MAX = 1_000
 EXPIRES_UNSEEN = (
     "the message expires within its delay; ttl counts from the put, so you must add the delay to it"
 )
+
+_UNIT = re.compile("(sec|second|min|minute|hour|day)s?$")
 
 ON_FULL: dict[str, int] = {"reject": REJECT, "drop_oldest": DROP_OLDEST, "block": BLOCK}
 
@@ -52,6 +57,8 @@ class PutOptions(TypedDict, total=False):
     dedup_id: str | None
     group: str | None
     headers: Mapping[str, str] | None
+    key: str | None
+    if_exists: IfExists
 
 
 def settings_of(keywords: Mapping[str, Any]) -> SomeSettings:
@@ -80,14 +87,16 @@ def field_of(setting: str) -> str:
     return FIELDS[setting]
 
 
-def _setting(name: str, value: Any) -> int:
+def _setting(name: str, value: Any) -> int | str:
+    if name == "max_rate":
+        return _rate(value)
     if name == "visibility":
         return round(check_lease(name, value) * 1e6)
     if name == "on_full":
         if value not in ON_FULL:
             raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {value!r}")
         return ON_FULL[value]
-    if name == "max_deliveries":
+    if name in ("max_deliveries", "group_concurrency"):
         return _count(name, value, "")
     if value is None:
         return 0
@@ -96,6 +105,20 @@ def _setting(name: str, value: Any) -> int:
     if not (retention_us := round(check_seconds("dead_retention", value) * 1e6)):
         raise ValueError("dead_retention must be over 0, or None to keep dead letters")
     return retention_us
+
+
+def _rate(value: Any) -> str:
+    if value is None:
+        return ""
+    if not isinstance(value, str):
+        raise TypeError(f"max_rate must be a string such as '20/s', or None; not {value!r:.100}")
+    rate = _UNIT.sub(lambda unit: unit[0][0], value.replace(" ", "").lower())
+    if not is_valid_rate(rate):
+        raise ValueError(
+            "max_rate must be a whole number for a period in s, m, h or d, such as '20/s' or "
+            f"'100/15m'; not {value!r:.100}"
+        )
+    return rate
 
 
 def _count(name: str, value: Any, alternative: str) -> int:
@@ -163,6 +186,15 @@ def make_row(
     )
 
 
+def check_key(key: str | None, if_exists: IfExists = "keep") -> str:
+    """Return a message's key, or "" if it has none."""
+    if if_exists not in ("keep", "replace"):
+        raise ValueError(f"if_exists must be 'keep' or 'replace', not {if_exists!r:.100}")
+    if key is None and if_exists == "replace":
+        raise ValueError("if_exists='replace' needs a key")
+    return _identifier("key", key)
+
+
 def check_deliverable(row: Row) -> None:
     """Refuse a message that could never be delivered."""
     if 0 < row.ttl_us <= row.delay_us:
@@ -183,6 +215,8 @@ def make_rows(
     unknown = [name for name in options if name not in PutOptions.__annotations__]
     if unknown:
         raise TypeError(f"put_many() got an unexpected keyword argument {unknown[0]!r}")
+    if check_key(options.pop("key", None), options.pop("if_exists", "keep")):
+        raise ValueError("a key identifies one message; put them one by one")
     rows: list[Row] = []
     size = 0
     for body in bodies:  # It may be endless.

@@ -47,7 +47,12 @@ class _PeekedFields(NamedTuple):
 
 
 class PeekedMessage(_PeekedFields):
-    """A message that was read without a lease. `reason` says why it is a dead letter.
+    """A message that was read without a lease.
+
+    - `state`: "ready", "delayed", "leased" or "dead".
+    - `due_at`: the Unix time at which a delayed message becomes ready, otherwise None.
+    - `key`: the key of its put. A dead letter has none.
+    - `reason`: why it is a dead letter.
 
     ```python
     for letter in queue.dead_letters(10):
@@ -55,20 +60,27 @@ class PeekedMessage(_PeekedFields):
     ```
     """
 
+    # These are not part of the tuple, which programs may unpack.
     failure: LastFailure | None = None
-    """Not part of the tuple, which programs may unpack."""
+    state: str = "ready"
+    due_at: float | None = None
+    key: str | None = None
+    _due_us: int = 0
+
+
+def decoded(body: bytes, loads: Loads | None) -> Any:
+    """Decode a listed body. A malformed one stays bytes, so that the listing still works."""
+    try:
+        return body if loads is None else loads(body)
+    except Exception as error:
+        reraise_if_from_signal(error)
+        return body
 
 
 def peeked(seen: PeekedRow, loads: Loads | None, wall: WallClock) -> PeekedMessage:
-    body = seen.body
-    if loads is not None:
-        try:
-            body = loads(body)
-        except Exception as error:  # malformed dead letters must stay listable
-            reraise_if_from_signal(error)
     message = PeekedMessage(
         str(seen.id),
-        body,
+        decoded(seen.body, loads),
         dict(seen.headers),
         seen.deliveries,
         seen.wall_us / 1e6,
@@ -76,6 +88,9 @@ def peeked(seen: PeekedRow, loads: Loads | None, wall: WallClock) -> PeekedMessa
         seen.group or None,
         seen.reason,
     )
+    message.state, message.key, message._due_us = seen.state, seen.key or None, seen.due_us
+    if seen.due_us:
+        message.due_at = wall.time_ns() / 1e9 + seen.due_in_us / 1e6
     if (last := seen.failure) is not None:
         at = wall.time_ns() / 1e9 - last.age_us / 1e6
         message.failure = LastFailure(last.type, last.text, last.worker, at, last.state)
@@ -110,7 +125,12 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
         "dropped": status.dropped,
         "expired": status.expired,
         "duplicates": status.duplicates,
-        "settings": settings_dict(status.settings, status.dead_retention_us),
+        "schedules": status.schedules,
+        "settings": {
+            **settings_dict(status.settings, status.dead_retention_us),
+            "group_concurrency": status.group_concurrency,
+            "max_rate": status.max_rate or None,
+        },
         "configured": [name for name, field in FIELDS.items() if field in status.configured],
     }
 

@@ -14,25 +14,30 @@ from .messages import (
     EXTEND,
     REJECT,
     ROOM,
+    CancelMessages,
     Configure,
     ConfigureSettings,
     CountCauses,
     Declare,
     DeclareSettings,
     DeleteQueue,
+    DeleteSchedule,
     Discard,
     EndDelays,
     FindMessages,
     GetActivity,
     GetStats,
+    ListSchedules,
     ParkConsumers,
     Peek,
     Purge,
     Put,
+    PutSchedule,
     QueueSettings,
     RecordLeases,
     Redrive,
     ReportBusy,
+    RescheduleMessages,
     ResolveByCause,
     Row,
     Settle,
@@ -46,13 +51,19 @@ from .messages import (
 )
 from .quotas import Weight
 from .settings import NAMES, values_of, with_values
+from .state.pace import is_valid_rate
 from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
 
 ROWS_MAX = 10_000
 BODY_BYTES_MAX = 1 << 20
 HEADERS_MAX, HEADER_BYTES_MAX = 64, 16 * 1024
 NAME_MAX = 255
-"""Characters of a group or a `dedup_id`."""
+"""Characters of a group, a key or a `dedup_id`."""
+
+SCHEDULE_BODY_BYTES_MAX = 64 * 1024
+"""A schedule stays in memory."""
+
+EVERY_MIN_US = 100_000
 
 HOUR_US = 3_600_000_000
 VISIBILITY_MIN_US, VISIBILITY_MAX_US = 1_000, 12 * HOUR_US
@@ -97,6 +108,16 @@ _BAD_CONDITION = Failure(
     Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue"
 )
 _TAKE = Failure(Code.MALFORMED, f"take 1 to {STEP} messages; a consumer is from 0 to 2**63 - 1")
+_KEY = Failure(Code.MALFORMED, f"a key has at most {NAME_MAX} characters, and names one message")
+_CONCURRENCY = Failure(Code.MALFORMED, "group_concurrency is 1 or more")
+_RATE = Failure(Code.MALFORMED, "max_rate is a count for a period, such as 20/s or 100/15m")
+_TIMES = Failure(
+    Code.MALFORMED, "a schedule has either a cron expression, or an interval from 0.1 s to 366 days"
+)
+_SCHEDULED_ROW = Failure(
+    Code.MALFORMED,
+    f"a schedule's message has at most {SCHEDULE_BODY_BYTES_MAX} bytes, and no delay or dedup_id",
+)
 _COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
@@ -107,7 +128,9 @@ def estimate_bytes(put: Put) -> Weight | Failure:
         return BAD_NAME
     if not 1 <= len(rows) <= ROWS_MAX:
         return _NO_ROWS
-    total, records = len(rows) * MESSAGE_BYTES, 0
+    if put.key and (len(rows) > 1 or len(put.key) > NAME_MAX):
+        return _KEY
+    total, records = len(rows) * MESSAGE_BYTES, int(bool(put.key))
     for row in rows:
         length = len(row.body)
         if length > BODY_BYTES_MAX:
@@ -158,6 +181,10 @@ def _retention(dead_retention_us: int | None) -> Failure | None:
 
 
 def _some_settings(some: SomeSettings) -> Failure | None:
+    if some.group_concurrency is not None and not 1 <= some.group_concurrency <= COUNT_MAX:
+        return _CONCURRENCY
+    if some.max_rate and not is_valid_rate(some.max_rate):
+        return _RATE
     settings, dead_retention_us = with_values(QueueSettings(), values_of(some))
     return _settings(settings) or _retention(dead_retention_us)
 
@@ -215,6 +242,32 @@ def _redrive(operation: Redrive) -> Failure | None:
     return _queue(operation)
 
 
+def _edit(operation: CancelMessages | RescheduleMessages) -> Failure | None:
+    if min(operation.ids, default=0) < 0:
+        return _IDS
+    return _KEY if len(operation.key) > NAME_MAX else _queue(operation)
+
+
+def _reschedule(operation: RescheduleMessages) -> Failure | None:
+    return _edit(operation) if 0 <= operation.delay_us <= LATER_MAX_US else _TIME
+
+
+def _put_schedule(operation: PutSchedule) -> Failure | None:
+    schedule, row = operation.schedule, operation.schedule.row
+    if not is_valid_name(schedule.name):
+        return BAD_NAME
+    is_interval = not schedule.cron and EVERY_MIN_US <= schedule.every_us <= LATER_MAX_US
+    is_cron = not schedule.every_us and 0 < len(schedule.cron) <= NAME_MAX
+    if not (is_interval or is_cron) or len(schedule.timezone) > NAME_MAX:
+        return _TIMES
+    if len(row.body) > SCHEDULE_BODY_BYTES_MAX or row.delay_us or row.dedup_id:
+        return _SCHEDULED_ROW
+    options = _estimate_option_bytes(row)
+    if isinstance(options, Failure):
+        return options
+    return _HEADERS if len(row.headers) == HEADERS_MAX else _queue(operation)  # A run adds one.
+
+
 def _resolve_by_cause(operation: ResolveByCause) -> Failure | None:
     if operation.above < 0 or any(len(cause) > NAME_MAX for cause in operation.causes):
         return _CAUSES
@@ -243,7 +296,7 @@ def _check_watched(operation: WatchQueues) -> Failure | None:
 
 
 def _peek(operation: Peek) -> Failure | None:
-    if min(operation.count, operation.delayed, operation.after) < 0:
+    if min(operation.count, operation.delayed, operation.after, operation.id) < 0:
         return _COUNT
     return _queue(operation)
 
@@ -264,6 +317,11 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     SettleNamed: _settle,
     Discard: _queue,
     EndDelays: _queue,
+    CancelMessages: _edit,
+    RescheduleMessages: _reschedule,
+    PutSchedule: _put_schedule,
+    DeleteSchedule: _queue,
+    ListSchedules: _queue,
     RecordLeases: _queue,
     CountCauses: _queue,
     FindMessages: _queue,

@@ -14,14 +14,14 @@ An outranked value is kept, so a reset needs no restart of the programs.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from .messages import Declaration, QueueSettings, SomeSettings
 
-Values: TypeAlias = dict[str, int]
+Values: TypeAlias = dict[str, Any]
 """By the names of the fields of `SomeSettings`."""
 
 NAMES: tuple[str, ...] = SomeSettings.__struct_fields__
@@ -32,18 +32,18 @@ def values_of(settings: SomeSettings) -> Values:
 
 
 def all_values(settings: QueueSettings, dead_retention_us: int) -> Values:
+    """The values that `Declare` and `Configure` can set."""
     values = asdict(settings) | {"dead_retention_us": dead_retention_us}
-    return {name: values[name] for name in NAMES}
+    return {name: values[name] for name in NAMES if name in values}
 
 
 def with_values(settings: QueueSettings, values: Values) -> tuple[QueueSettings, int]:
     """Return the changed settings, and the retention of dead letters."""
-    others = dict(values)
-    dead_retention_us = others.pop("dead_retention_us", 0)
-    return replace(settings, **others), dead_retention_us
+    own = {name: values[name] for name in values if name in settings.__struct_fields__}
+    return replace(settings, **own), values.get("dead_retention_us", 0)
 
 
-DEFAULTS = all_values(QueueSettings(), dead_retention_us=0)
+DEFAULTS = all_values(QueueSettings(), 0) | {"group_concurrency": 1, "max_rate": ""}
 
 
 def mask_of(passed: Iterable[str], defaults: Iterable[str]) -> int:

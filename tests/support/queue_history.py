@@ -10,6 +10,9 @@ from coterie.protocols.queue.state.records import SealedRow
 
 from support.queue_partition import SECOND, VERBS, Partition
 
+PEEKED_FIELDS = 9
+"""Those of a peeked row that the digests cover."""
+
 
 class History:
     """`digest` covers every result, peek, statistic and snapshot so far."""
@@ -103,7 +106,9 @@ class History:
     def peek(self, name):
         position = self.random.randint(1, 80)
         for options in ({}, {"dead": True}, {"retrying": True}, {"delayed": position}):
-            self.note(self.partition.peek(m.Peek(name, 20, **options)))
+            page = self.partition.peek(m.Peek(name, 20, **options))
+            rows = [msgspec.structs.astuple(row)[:PEEKED_FIELDS] for row in page.messages]
+            self.note(m.Peeked(tuple(rows), page.next_delayed))
         self.note(self.partition.query(m.CountCauses(name)))
 
     def mark(self, name):

@@ -6,6 +6,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from coterie.protocols.plugin import Command, Internal, Moment, Operation, Query
 from coterie.protocols.queue.messages import (
     ACK,
@@ -30,9 +32,10 @@ from coterie.protocols.queue.messages import (
     Settlement,
 )
 from coterie.protocols.queue.state.files import compact_block, decode_block
+from coterie.protocols.queue.state.peeking import peek
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.records import Record, SealedRow
-from coterie.protocols.queue.state.table import QueueTable, failures_of, peek, peeked
+from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.replica.commands import CommandCodec
 from coterie.protocols.replica.replica import NO_DEDUP
 
@@ -104,16 +107,15 @@ class Partition:
         return Compact(number, tuple(kept), use.bytes)
 
     def row(self, record: Record) -> Row | None:
-        """Its whole row, from memory or from its body file."""
+        """Its whole row, from memory or from its body file, without its delay or position."""
         row = record.row
-        if type(row) is not SealedRow:
-            return row
-        return decode_block(self._block(row.file, row.block))[row.position]
+        if type(row) is SealedRow:
+            row = decode_block(self._block(row.file, row.block))[row.position]
+        return row and replace(row, delay_us=0)
 
     def peek(self, query: Peek) -> Peeked:
-        records, next_delayed = peek(self.queue(query.queue), query, self.moment)
-        failures = failures_of(self.queue(query.queue).store, records, self.moment)
-        return peeked(query, records, next_delayed, failures, map(self.row, records))
+        selected = peek(self.queue(query.queue).store, query, self.moment, self.moment.real_time_us)
+        return selected.result(map(self.row, selected.records))
 
     def _block(self, number: int, block: int) -> bytes:
         file = self.table.shared.files.uses[number].file

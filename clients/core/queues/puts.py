@@ -17,7 +17,6 @@ from ....protocols.queue.messages import (
     DROPPING,
     ROOM,
     GetStats,
-    Put,
     QueueStatsList,
     Row,
     Stored,
@@ -227,7 +226,7 @@ class Puts:
             put.sent = True
             queue.put_bytes += put.size
         self._in_flight += not batch[0].atomic
-        operation = Put(queue.name, rows, batch[0].atomic, queue.expects)
+        operation = batch[0].operation_for(rows)
         self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
 
     def _on_response(self, batch: list[PutRequest], call: Call) -> None:

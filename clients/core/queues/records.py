@@ -17,13 +17,14 @@ from ....protocols.queue.messages import (
     DROP_OLDEST,
     Declaration,
     Delivery,
+    Put,
     QueueSettings,
     Row,
     Settlement,
     SomeSettings,
     Take,
 )
-from ....protocols.queue.settings import DEFAULTS, all_values, values_of
+from ....protocols.queue.settings import DEFAULTS, values_of
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .declarations import Defaults, PassedSettings, expected_by, merged
@@ -134,13 +135,15 @@ FIELDS = {
     "max_bytes": "max_bytes",
     "on_full": "on_full",
     "dead_retention": "dead_retention_us",
+    "group_concurrency": "group_concurrency",
+    "max_rate": "max_rate",
 }
 """The field of `SomeSettings` for each keyword of `Client.queue`."""
 
 
 class FullSettings(QueueSettings, frozen=True):
-    """A queue object's settings, as it pickles. Waiting tasks hold these, so the name, module and
-    fields must not change.
+    """A queue object's settings, as it pickles. Waiting tasks hold these, so the name and module
+    must not change, and new fields come last.
 
     `given` names the keywords of `Client.queue` that the program passed. The other values are
     defaults. In a pickle of 0.8, `given` is always empty.
@@ -148,6 +151,8 @@ class FullSettings(QueueSettings, frozen=True):
 
     dead_retention_us: int = 0
     given: tuple[str, ...] = ()
+    group_concurrency: int = 1
+    max_rate: str = ""
 
     @classmethod
     def of(cls, defaults: Defaults) -> FullSettings:
@@ -157,7 +162,7 @@ class FullSettings(QueueSettings, frozen=True):
         return replace(cls(given=given), **values_of(declaration.defaults) | passed)
 
     def as_defaults(self) -> Defaults:
-        values = all_values(self, self.dead_retention_us)
+        values = {field: getattr(self, field) for field in DEFAULTS}
         passed = {FIELDS[keyword]: values.pop(FIELDS[keyword]) for keyword in self.given}
         defaults = {field: value for field, value in values.items() if value != DEFAULTS[field]}
         if not (passed or defaults):
@@ -195,6 +200,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     - `sent`: it may have been stored.
     - `blocked`: waiting for space. `unblocked`: being retried after that.
     - `redeclared`: how often the queue was recreated for it.
+    - `message_key`, `replaces`: as in `Put`. Such a request is `atomic`.
     - `number`: submission order, which retries preserve.
     """
 
@@ -209,6 +215,13 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     unblocked: bool = False
     redeclared: int = 0
     number: int = 0
+    message_key: str = ""
+    replaces: bool = False
+
+    def operation_for(self, rows: tuple[Row, ...]) -> Put:
+        """The operation for its own rows, or for those of a batch that it begins."""
+        queue = self.queue
+        return Put(queue.name, rows, self.atomic, queue.expects, self.message_key, self.replaces)
 
 
 class SettleRequest(QueueRequest, eq=False, kw_only=True):

@@ -6,10 +6,9 @@ from collections.abc import Callable
 from functools import partial
 
 from ...errors import Code
-from ...plugin import Failure, GroupId, Moment, Result
-from ..messages import Peek
-from ..state.queue import Queue
-from ..state.table import failures_of, peek, peeked
+from ...plugin import Failure, GroupId, Result
+from ..state.files import Files
+from ..state.peeking import Selected
 from .reader import BodyReader, Rows
 
 FRAME_PEEKS_MAX, PEEKS_MAX = 3, 16
@@ -47,15 +46,13 @@ class Peeks:
         self._count = 0
 
     def run(
-        self, group: GroupId, queue: Queue, query: Peek, moment: Moment, response: PendingResponse
+        self, group: GroupId, files: Files, selected: Selected, response: PendingResponse
     ) -> Result:
         if self._count >= PEEKS_MAX or len(response.waiting) >= FRAME_PEEKS_MAX:
             return _BUSY
-        records, next_delayed = peek(queue, query, moment)
-        failures, placeholder = failures_of(queue.store, records, moment), Failure(Code.BUSY)
-        result = partial(peeked, query, records, next_delayed, failures)
+        result, placeholder = selected.result, Failure(Code.BUSY)
         done = partial(self._on_rows, result, response, placeholder)
-        rows = self._reader.rows(group, queue.store.shared.files, records, done)
+        rows = self._reader.rows(group, files, selected.records, done)
         if rows is not None:
             return result(rows)
         self._count += 1

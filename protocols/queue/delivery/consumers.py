@@ -184,10 +184,17 @@ class ConsumerRegistry:
                 del self.waits[key]
 
     def share(
-        self, queue: str, supply: int, now: float, most: int, to_spare: bool = True
+        self,
+        queue: str,
+        supply: int,
+        now: float,
+        most: int,
+        to_spare: bool = True,
+        *,
+        prefetch: bool = True,
     ) -> list[Share]:
         """Divide up to `supply` messages evenly, at most `most` each: first among waiting
-        receivers, then among prefetch buffers and spare credit. Remainders go round-robin."""
+        receivers, then with `prefetch` among buffers and spare credit. Remainders take turns."""
         consumers = self.queues.get(queue)
         if not consumers or supply <= 0:
             return []
@@ -197,7 +204,8 @@ class ConsumerRegistry:
         waiting = [0 if c.spare else min(c.immediate_capacity, most) for c in present]
         given: dict[Key, int] = {}
         supply = _divide(present, waiting, given, supply)
-        _divide(present, [min(c.capacity, most) for c in present], given, supply)
+        if prefetch:
+            _divide(present, [min(c.capacity, most) for c in present], given, supply)
         shares = [Share(c, given[c.key]) for c in present if c.key in given]
         for share in shares:
             consumers[share.consumer.key] = consumers.pop(share.consumer.key)

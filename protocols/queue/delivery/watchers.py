@@ -230,7 +230,7 @@ class Watchers:
 
 def _head(store: MessageStore) -> tuple[int, int]:
     """The highest priority of the available messages, and how many have it, up to `COUNT_MAX`."""
-    levels = [level for level, _ in islice(store.order, COUNT_MAX)]
+    levels = [level for level, _, _ in islice(store.order, COUNT_MAX)]
     level = min(levels[:1] + store.fresh.levels[:1])
     count = levels.count(level)
     if store.fresh.levels == [level]:

@@ -59,6 +59,15 @@ class Aside:
             self.take(row.file, row.block)
         return True
 
+    def find(self, message: int) -> Record | None:
+        """Return a message of a batch as a record, and leave it here."""
+        nearest: dict[int, SealedBatch] = {}
+        for priority, batch in self.batches():
+            if nearest.get(priority, batch).first <= batch.first <= message:
+                nearest[priority] = batch
+        found = (batch.around(priority, message) for priority, batch in nearest.items())
+        return next((record for record, _ in filter(None, found)), None)
+
     def take(self, file: int, block: int) -> AsideBlock:
         taken = self.files[file].pop(block)
         if not self.files[file]:

@@ -1,12 +1,12 @@
 """Compact storage for ready, never-leased messages, in the batches they were put in.
 
-Messages are ordered by priority, then by id (arrival order). They leave only from the front, so
-messages with a ttl or a group are stored elsewhere. The older ones may be sealed.
+Messages are ordered by priority, then by id (arrival order). Taking one from the middle splits its
+batch, so messages with a ttl or a group are stored elsewhere. The older ones may be sealed.
 """
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterator
 from operator import attrgetter
@@ -14,7 +14,17 @@ from typing import NamedTuple
 
 from ..messages import Row
 from .files import FileBuilder
-from .records import FIRST_PRIORITY, MESSAGE_BYTES, NO_DEQUE, SEALED_BATCH_BYTES, Batch, rank, size
+from .records import (
+    FIRST_PRIORITY,
+    MESSAGE_BYTES,
+    NO_DEQUE,
+    SEALED_BATCH_BYTES,
+    Batch,
+    Record,
+    SealedRow,
+    rank,
+    size,
+)
 from .sealed import SealedBatch
 from .usage import Usage
 
@@ -28,6 +38,9 @@ LISTED_MAX = 64
 TAKEN_BYTES_MAX = 64 * 1024
 """Trim a batch once this much of it is consumed. Otherwise the consumed rows would stay in memory,
 unaccounted, until its last message leaves."""
+
+
+_first = attrgetter("first")
 
 
 class Lane:
@@ -64,6 +77,38 @@ class Lane:
             self.batches[0] = Batch(batch.first + self.taken, batch.at_us, batch.rows[self.taken :])
             self.taken = self.taken_bytes = 0
         return Batch(batch.first + start, batch.at_us, rows), total
+
+    def find(self, priority: int, message: int) -> Record | None:
+        """Return a message as a record, and leave it here."""
+        if (place := bisect_right(self.batches, message, key=_first) - 1) >= 0:
+            batch, start = self.batches[place], 0 if place else self.taken
+            if start <= message - batch.first < len(batch.rows):
+                return Record(message, batch.rows[message - batch.first], batch.at_us)
+        elif (place := bisect_right(self.sealed, message, key=_first) - 1) >= 0:
+            return (found := self.sealed[place].around(priority, message)) and found[0]
+        return None
+
+    def remove(self, record: Record, usage: Usage) -> None:
+        """Remove a message that `find` has returned. A sealed one keeps its place in its file."""
+        message, row = record.id, record.row
+        if type(row) is SealedRow:
+            whole = self.sealed[place := bisect_right(self.sealed, message, key=_first) - 1]
+            _, parts = whole.around(row.priority, message) or (None, [])
+            del self.sealed[place]
+            for part in reversed(parts):
+                self.sealed.insert(place, part)
+            usage.add_fixed(sum([part.memory for part in parts]) - whole.memory)
+            usage.add_sealed(-1, -row.size)
+            return
+        batch = self.batches[place := bisect_right(self.batches, message, key=_first) - 1]
+        start, offset = 0, message - batch.first
+        if not place:
+            start, self.taken, self.taken_bytes = self.taken, 0, 0
+        del self.batches[place]
+        for begin, end in ((offset + 1, len(batch.rows)), (start, offset)):
+            if rows := batch.rows[begin:end]:
+                self.batches.insert(place, Batch(batch.first + begin, batch.at_us, rows))
+        usage.add_rows((row,), size(row), -1)
 
     def seal(self, builder: FileBuilder, usage: Usage) -> None:
         """Move the first rows of `batches` into the builder's current block."""
@@ -133,7 +178,7 @@ class Fresh:
         lane = self._lane(priority)
         sealed = lane.sealed = lane.sealed or deque()
         if sealed and batch.first < sealed[-1].first:
-            insort(sealed, batch, key=attrgetter("first"))
+            insort(sealed, batch, key=_first)
         else:
             sealed.append(batch)
         self.count += batch.count
@@ -150,6 +195,20 @@ class Fresh:
             del self.lanes[level]
             self.levels.remove(level)
         return FIRST_PRIORITY - level, batch
+
+    def find(self, message: int) -> Record | None:
+        """Return a message as a record, and leave it here."""
+        found = (lane.find(FIRST_PRIORITY - level, message) for level, lane in self.lanes.items())
+        return next(filter(None, found), None)
+
+    def remove(self, record: Record, usage: Usage) -> None:
+        """Remove a message that `find` has returned."""
+        lane = self.lanes[level := FIRST_PRIORITY - record.row.priority]
+        lane.remove(record, usage)
+        self.count -= 1
+        if not lane.batches and not lane.sealed:
+            del self.lanes[level]
+            self.levels.remove(level)
 
     def _lane(self, priority: int) -> Lane:
         level = FIRST_PRIORITY - priority

@@ -5,7 +5,7 @@ Garbage is invisible to operations and snapshots, so each node frees it at its o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ...common.sorted_keys import SortedKeys
 from .aside import Aside
@@ -25,6 +25,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _records(store.delayed, store.usage),
         _keys(store.suspects),
         store.groups.free(),
+        _take_keys(store, keep=store.leased),
         store.causes.free_live(keep=store.leased),
         _trim(store),
     )
@@ -51,6 +52,7 @@ def free_all(store: MessageStore) -> Iterator[None]:
     """Return the steps that free a store that is no longer used."""
     return _chain((
         store.causes.free_live(),
+        _take_keys(store, keep=()),
         free_ready(store),
         _leases(store),
         free_dead(store),
@@ -60,6 +62,14 @@ def free_all(store: MessageStore) -> Iterator[None]:
 def _chain(steps: tuple[Iterator[None], ...]) -> Iterator[None]:
     for step in steps:
         yield from step
+
+
+def _take_keys(store: MessageStore, keep: Iterable[int]) -> Iterator[None]:
+    keys = store.keys
+    if not keys.by_id.count:
+        return iter(())
+    store.keys = keys.copy_of(keep)
+    return keys.free()
 
 
 def _trim(store: MessageStore) -> Iterator[None]:

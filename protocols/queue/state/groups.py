@@ -1,59 +1,84 @@
-"""The message groups of one queue. They are derived from its records.
+"""The message groups of one queue. Apart from their turns, they are derived from its records.
 
 Every message may have a group of its own, so the small groups of a backlog are packed between uses.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
 from itertools import chain
 
 import msgspec
 
-from ...common.sorted_keys import SortedKeys
 from .packed.names import PackedNames
-from .records import GROUP_BYTES, STEP, text_memory
+from .packed.pairs import SortedPairs
+from .records import GROUP_BYTES, STEP, Record, text_memory
 from .usage import Usage
 
 PACKED_MEMBERS_MAX = 8
 """In a larger group, enough messages share the memory of its objects."""
 
-MEMBER_BYTES = 42
-"""Measured memory of an id in a group that is not packed."""
+MEMBER_BYTES = 18
+"""Measured memory of a member of a group that is not packed."""
+
+DELAYED_BIT = 1 << 63
+"""Set in the position of a delayed member, so that those come after the ready ones."""
 
 
 class Group(msgspec.Struct, gc=False):
-    """A group's `count` waiting and delayed messages. `offered` is the one that may be leased, or
-    0. `ready` and `ready_bytes` measure the waiting ones. `is_delayed`: they wait for a delay."""
+    """A group's ready and delayed messages. `members` has the position and the id of each.
 
-    ids: SortedKeys[int]
-    count: int = 0
+    - `offered`: the one that may be leased, or 0. It ranks no earlier than `turn`.
+    - `further`: how many more could be leased after it.
+    - `ready`, `ready_bytes`: a measure of the ready ones.
+    - `is_delayed`: they wait for a delay.
+    """
+
+    members: SortedPairs
+    turn: int = 0
     offered: int = 0
+    further: int = 0
     ready: int = 0
     ready_bytes: int = 0
     is_delayed: bool = False
 
+    def head(self, in_order: bool) -> tuple[int, bool]:
+        """The next message, and whether it is delayed. Unless `in_order`, ready ones overtake."""
+        position, message = self.members.first
+        if in_order and 0 < self.ready < self.members.count:
+            delayed, other = self.members.first_from(DELAYED_BIT)
+            if (delayed ^ DELAYED_BIT, other) < (position, message):
+                return other, True
+        return message, not self.ready
+
     def packed(self) -> list[int]:
-        return [self.offered, self.ready, self.ready_bytes, int(self.is_delayed), *self.ids]
+        packed = [self.turn, self.offered, self.further, self.ready, self.ready_bytes]
+        packed.append(int(self.is_delayed))
+        for position, message in self.members:
+            packed += position % DELAYED_BIT - message, message
+        return packed
 
     @classmethod
     def unpacked(cls, packed: list[int]) -> Group:
-        offered, ready, ready_bytes, is_delayed, *ids = packed
-        group = cls(SortedKeys(), len(ids), offered, ready, ready_bytes, bool(is_delayed))
-        for message in ids:
-            group.ids.add(message)
-        return group
+        turn, offered, further, ready, ready_bytes, is_delayed, *rest = packed
+        members = SortedPairs("QQ")
+        for number, (shift, message) in enumerate(zip(rest[::2], rest[1::2], strict=True)):
+            members.add(message + shift + (0 if number < ready else DELAYED_BIT), message)
+        return cls(members, turn, offered, further, ready, ready_bytes, bool(is_delayed))
 
 
 class Groups:
     """Only a group from `open`, `join` or `leave` may be changed, and only until `pack`."""
 
-    __slots__ = ("_open", "_packed", "_usage")
+    __slots__ = ("_open", "_packed", "_turns", "_usage")
 
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
         self._open: dict[str, Group] = {}
         self._packed = PackedNames(usage)
+        self._turns = 0
+        """How many groups have a turn."""
 
     def __iter__(self) -> Iterator[str]:
         return chain(self._open, self._packed)
@@ -73,27 +98,45 @@ class Groups:
             return self._add(name, Group.unpacked(packed))
         return group
 
-    def join(self, name: str, message: int) -> Group:
-        group = self.open(name) or self._add(name, Group(SortedKeys()))
-        group.ids.add(message)
-        group.count += 1
+    def join(self, record: Record, *, is_delayed: bool) -> Group:
+        name = record.row.group
+        group = self.open(name) or self._add(name, Group(SortedPairs("QQ")))
+        group.members.add(record.position + is_delayed * DELAYED_BIT, record.id)
         self._usage.add_fixed(MEMBER_BYTES)
         return group
 
-    def leave(self, name: str, message: int) -> Group:
+    def leave(self, record: Record, *, is_delayed: bool) -> Group:
         """A group ends with its last message."""
-        group = self.open(name)
+        group = self.open(name := record.row.group)
         assert group is not None, name
-        group.ids.remove(message)
-        group.count -= 1
+        group.members.remove(record.position + is_delayed * DELAYED_BIT, record.id)
         self._usage.add_fixed(-MEMBER_BYTES)
-        if not group.count:
+        if not group.members.count:
+            self._turns -= group.turn > 0
             self._remove(name)
         return group
 
+    def set_turn(self, group: Group, turn: int) -> None:
+        self._turns += (turn > 0) - (group.turn > 0)
+        group.turn = turn
+
+    def capture_turns(self) -> Iterator[tuple[str, int]]:
+        """Each group's present turn, by name, to be read while the groups change."""
+        if not self._turns:
+            return iter(())
+        unsorted = [(name, group.turn) for name, group in self._open.items()]
+        packed = ((name, values[0]) for name, values in self._packed.capture())
+        return heapq.merge(sorted(unsorted), packed)
+
+    def with_several(self) -> list[str]:
+        """The groups that have more than one message."""
+        single = len(Group(SortedPairs("QQ")).packed()) + 2
+        packed = [name for name, values in self._packed.capture() if len(values) > single]
+        return [name for name, group in self._open.items() if group.members.count > 1] + packed
+
     def pack(self, name: str) -> None:
         group = self._open.get(name)
-        if group is not None and group.count <= PACKED_MEMBERS_MAX:
+        if group is not None and group.members.count <= PACKED_MEMBERS_MAX:
             self._packed.add(name, group.packed())
             self._remove(name)
 
@@ -101,16 +144,14 @@ class Groups:
         """The steps that free groups that are no longer used."""
         while self._open:
             for _ in range(min(STEP, len(self._open))):
-                name, group = self._open.popitem()
-                self._usage.add_fixed(-_memory(name, group))
-                while group.ids.clear_step():
-                    yield
+                self._usage.add_fixed(-_memory(*self._open.popitem()))
             yield
         while self._packed.clear_step(STEP):
             yield
 
     def recount(self, usage: Usage) -> None:
         """Charge `usage` what the groups should have charged their own."""
+        assert self._turns == sum(self[name].turn > 0 for name in self)
         usage.add_fixed(sum(_memory(name, group) for name, group in self._open.items()))
         self._packed.recount(usage)
 
@@ -126,4 +167,4 @@ class Groups:
 
 
 def _memory(name: str, group: Group) -> int:
-    return GROUP_BYTES + text_memory(name) + MEMBER_BYTES * group.count
+    return GROUP_BYTES + text_memory(name) + MEMBER_BYTES * group.members.count

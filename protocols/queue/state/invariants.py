@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 from itertools import chain
+from operator import attrgetter
 
 from .deadlines import TICK_BITS, Deadlines
 from .files import Files
 from .notes import NOTE_BIT
 from .queue import Queue
-from .records import SealedRow, size, text_memory
+from .records import APART, Record, SealedRow, rank, size, text_memory
 from .schedule import Schedule
 from .store import UNUSED, MessageStore, Shared, suspect_key
 from .usage import Totals, Usage
@@ -29,29 +30,16 @@ def check_store(store: MessageStore) -> None:
     waiting = [record for container in (ready, later) for record in container.values()]
     rows = [row for _, row in store.fresh_rows()] + [record.row for record in waiting]
     assert store.bytes == sum(map(size, rows))
-    in_flight = {h.row.group: h.id for h in store.leased.values() if h.row.group}
-    assert in_flight == store.in_flight, f"{store.name}: more than one of a group is under way"
-    pinned = [size(h.row) for h in ready.values() if h.row.group in in_flight]
-    assert (store.pinned, store.pinned_bytes) == (len(pinned), sum(pinned))
-    firsts: dict[str, int] = {}
-    for record in waiting:
-        if record.row.group:
-            first = firsts.get(record.row.group, record.id)
-            firsts[record.row.group] = min(first, record.id)
-    assert sorted(store.groups) == sorted(firsts)
-    delayed = {name for name in firsts if firsts[name] in later and name not in in_flight}
-    assert store.behind_delay == sum(h.row.group in delayed for h in ready.values())
-    offered = [h for h in ready.values() if not h.row.group]
-    for name, first in firsts.items():
-        if name not in in_flight and first in ready:
-            offered.append(ready[first])
+    offered = [h for h in ready.values() if not h.row.group] + _check_groups(store, ready, later)
     aside = {message for block in store.aside.blocks() for message in block.ids}
     assert aside <= {record.id for record in offered}
     for file, blocks in store.aside.files.items():
         assert blocks and blocks.keys() <= set(store.shared.unreadable[file])
     offered = [record for record in offered if record.id not in aside]
-    ranks = [level << 64 | message for level, message in store.order]
-    assert ranks == sorted(record.rank for record in offered if not record.reason)
+    ranks = [(level << 64 | position, message) for level, position, message in store.order]
+    turns = [(h, rank(h.row.priority, store.turn_of(h))) for h in offered if not h.reason]
+    assert ranks == sorted((max(record.rank, turn), record.id) for record, turn in turns)
+    assert store.keys.by_id.keys() <= {*ready, *later, *store.leased}
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
     assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
     assert store.retrying == sum(record.deliveries > 0 for record in waiting)
@@ -74,10 +62,39 @@ def check_store(store: MessageStore) -> None:
     assert dict(causes.labels) == Counter(cause.label for cause in causes.dead.values())
 
 
+def _check_groups(
+    store: MessageStore, ready: dict[int, Record], later: dict[int, Record]
+) -> list[Record]:
+    """Return the messages that the groups should offer."""
+    in_flight = Counter(h.row.group for h in store.leased.values() if h.row.group)
+    assert in_flight == store.in_flight
+    pinned = [size(h.row) for h in ready.values() if h.row.group in in_flight]
+    assert (store.pinned, store.pinned_bytes) == (len(pinned), sum(pinned))
+    members: dict[str, list[Record]] = {}
+    for record in chain(ready.values(), (h for h in later.values() if h.row.delay_us != APART)):
+        if record.row.group:
+            members.setdefault(record.row.group, []).append(record)
+    assert sorted(store.groups) == sorted(members)
+    offered, behind_delay, further = [], 0, 0
+    for name, records in members.items():
+        due = [record for record in records if record.id in ready]
+        free = store.group_concurrency - in_flight[name]
+        if due and free > 0:
+            eligible = records if store.group_concurrency == 1 else due
+            first = min(eligible, key=attrgetter("position", "id"))
+            if first.id in ready:
+                offered.append(first)
+                further += min(free, len(due)) - 1
+            else:
+                behind_delay += len(due)
+    assert (store.behind_delay, store.further) == (behind_delay, further)
+    return offered
+
+
 def check_unused() -> None:
     assert not (UNUSED.records or UNUSED.pairs or UNUSED.schedule.entries or UNUSED.order)
     assert not (UNUSED.suspects or list(UNUSED.groups) or UNUSED.aside.files)
-    assert not (UNUSED.causes.live or UNUSED.causes.dead)
+    assert not (UNUSED.causes.live or UNUSED.causes.dead or UNUSED.keys.by_id)
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
@@ -118,7 +135,7 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
         files.restore(number, use.file, use.peak)
     for queue in queues:
         store, usage = queue.store, _recount(queue.store, totals)
-        usage.add_fixed(queue.dedup.memory())
+        usage.add_fixed(queue.dedup.memory() + (queue.schedules.memory() if queue.schedules else 0))
         for field in ("resident", "fixed", "sealed", "unsealed"):
             assert getattr(usage, field) == getattr(store.usage, field), (queue.name, field)
         for row in chain((r.row for r in store.records()), (row for _, row in store.fresh_rows())):
@@ -139,6 +156,7 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
     for container in (store.waiting, store.delayed, store.dead, store.notes, store.groups):
         container.recount(usage)
+    store.keys.recount(usage)
     for record in store.records():
         usage.add_record(record)
     usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))

@@ -13,6 +13,10 @@ expires. A client holds one suspect of a queue at a time, which separates them b
 delivery. From its third delivery on, a suspect first waits for a while and then goes behind the
 messages that were there, so the others make progress. A nack shows that it is survivable.
 
+Order. Messages of one priority rank by when they became ready: by their put, or by the end of their
+last delay. A delayed message holds up its group, and keeps its place in it, only if it has no key
+and the queue's `group_concurrency` is 1.
+
 Time. Delays, TTLs, ages and the retention of dead letters count real time. Leases and the
 deduplication window count log time, because a client can neither settle nor retry during an outage.
 
@@ -26,7 +30,7 @@ different versions diverge.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain, groupby, islice
 from operator import attrgetter
 
@@ -69,7 +73,9 @@ from .fresh import UNLIMITED
 from .garbage import free_all, free_dead, free_ready
 from .lease_runs import RUN_MIN, plain_run
 from .outcomes import Outcomes
+from .pace import Pace
 from .records import (
+    APART,
     BULK_MIN,
     DEAD_MAX,
     LEASE_BYTES,
@@ -82,6 +88,7 @@ from .records import (
     Record,
     size,
 )
+from .schedules import Schedules
 from .store import MessageStore, Shared
 
 LEASE_COUNT_MAX = STEP
@@ -139,8 +146,8 @@ class Queue:
 
     __slots__ = (
         "_drops_left", "acked", "crowd", "declared", "dedup", "delivered", "dropped", "duplicates",
-        "expired", "finished", "name", "outcomes", "paused", "put_count", "redelivered", "refused",
-        "settings", "sources", "store",
+        "expired", "finished", "name", "outcomes", "pace", "paused", "put_count", "redelivered",
+        "refused", "schedules", "settings", "sources", "store",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
@@ -151,6 +158,9 @@ class Queue:
         self.declared = 0
         """The settings that programs have declared, as `Put.expects` names them."""
         self.paused = False
+        self.pace: Pace | None = None
+        """None without a `max_rate`."""
+        self.schedules: Schedules | None = None
         self.store = MessageStore(name, shared)
         self.dedup = DedupWindow(name, shared, self.store.usage)
         # Lifetime counters, part of the replicated state.
@@ -182,9 +192,26 @@ class Queue:
     def set_sources(self, sources: Sources) -> None:
         self.sources = sources
         self.declared = mask_of(sources.passed, sources.defaults)
-        self.settings, dead_retention_us = with_values(self.settings, sources.in_force())
+        values = sources.in_force()
+        self.settings, dead_retention_us = with_values(self.settings, values)
         if dead_retention_us != self.store.dead_retention_us:
             self.store.set_dead_retention(dead_retention_us)
+        self.store.set_group_concurrency(values["group_concurrency"])
+        if (rate := values["max_rate"]) != self.max_rate:
+            self.pace = Pace(rate) if rate else None
+
+    @property
+    def max_rate(self) -> str:
+        return self.pace.rate if self.pace else ""
+
+    def own_schedules(self) -> Schedules:
+        """`schedules`, for adding to them."""
+        self.schedules = self.schedules or Schedules(self.store.usage)
+        return self.schedules
+
+    @property
+    def schedule_names(self) -> Collection[str]:
+        return self.schedules.by_name if self.schedules else ()
 
     # --- puts -------------------------------------------------------------------------------------
 
@@ -236,6 +263,11 @@ class Queue:
         settings, store = self.settings, self.store
         long = settings.max_length and store.pinned + count > settings.max_length
         return not long and not (0 < settings.max_bytes < store.pinned_bytes + total)
+
+    def make_room_for(self, moment: Moment, row: Row) -> Failure | None:
+        """As `_make_room`, for a put of one row."""
+        self._drops_left = STEP
+        return self._make_room(moment, 1, size(row))
 
     def _make_room(
         self, moment: Moment, count: int, total: int, *, ready: bool = False
@@ -330,7 +362,7 @@ class Queue:
                 self.dedup.add(DedupEntry(row.dedup_id, message, moment.time_us), window_us)
             ids.append(message)
             if _needs_record(row):
-                self._put_record(message, row, moment)
+                self.put_record(message, row, moment)
             else:
                 run.add(message, row)
         self._put_run(run, moment)
@@ -357,7 +389,8 @@ class Queue:
         self.store.put_fresh(Batch(first, moment.real_time_us, rows), total)
         self.put_count += len(rows)
 
-    def _put_record(self, message: int, row: Row, moment: Moment) -> None:
+    def put_record(self, message: int, row: Row, moment: Moment) -> None:
+        """Store a message with a record of its own, whatever the queue's limits are."""
         self.put_count += 1
         record = Record(message, row, moment.real_time_us)
         self.store.usage.add_record(record)
@@ -367,7 +400,7 @@ class Queue:
             self.store.put_waiting(record)
 
     def _put_all_delayed(self, first: int, rows: Sequence[Row], moment: Moment, total: int) -> None:
-        """As `_put_record` for delayed rows of `total` bytes, without groups."""
+        """As `put_record` for delayed rows of `total` bytes, without groups."""
         at_us = moment.real_time_us
         records = [
             Record(message, row, at_us, due_us=_due_us(row, at_us, moment, row.delay_us))
@@ -395,6 +428,8 @@ class Queue:
     def lease(self, moment: Moment, lease: Lease) -> int:
         """Lease messages under consecutive tokens and return how many."""
         count = min(lease.count, LEASE_COUNT_MAX, self.leases_left)
+        if self.pace is not None:
+            count = min(count, self.pace.allowed(moment.time_us))
         token, due_us = (
             moment.number * IDS_PER_OPERATION,
             moment.time_us + self.settings.visibility_us,
@@ -420,7 +455,7 @@ class Queue:
                     if skipped == count + MASS_EXPIRY_SKIPS and self._is_mass_expiry(moment):
                         break
                 else:
-                    left -= self._lease_one(record, lease, token + given, due_us)
+                    left -= self._lease_one(moment, record, lease, token + given, due_us)
                     given += 1
                 continue
             if not has_fresh:
@@ -442,6 +477,8 @@ class Queue:
 
     def _on_leased(self, moment: Moment, lease: Lease, tokens: range) -> None:
         store, key = self.store, (lease.client, lease.consumer)
+        if self.pace is not None:
+            self.pace.on_leased(moment.time_us, len(tokens))
         if not moment.client:  # the leader's own proposal, and so not a `Take`
             store.streams[key] = None
         if lease.begun:
@@ -451,7 +488,9 @@ class Queue:
                 for token in tokens:
                     store.running[holder[token]] = time_us
 
-    def _lease_one(self, record: Record, lease: Lease, token: int, due_us: int) -> int:
+    def _lease_one(
+        self, moment: Moment, record: Record, lease: Lease, token: int, due_us: int
+    ) -> int:
         """Lease a waiting record and return its size."""
         deliveries, begun = record.deliveries, lease.begun
         if begun and deliveries:
@@ -470,6 +509,7 @@ class Queue:
                 due_us,
                 SUSPECT if record.reason else "",
             ),
+            turn=token if record.row.group and moment.supports(features.TURNS) else 0,
         )
         return size(record.row)
 
@@ -572,7 +612,13 @@ class Queue:
 
     def _release(self, record: Record, moment: Moment, delay_us: int) -> None:
         may_delay = moment.supports(features.DELAYED_RELEASE)
-        self._requeue(_uncounted(record), moment, delay_us if may_delay else 0)
+        self._return(_uncounted(record), moment, delay_us if may_delay else 0)
+
+    def _return(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
+        """Requeue a message after a lease. If it is ready at once, its group keeps its turn."""
+        self._requeue(record, moment, delay_us)
+        if record.row.group and not delay_us and moment.supports(features.TURNS):
+            self.store.set_turn(record.row.group, 0)
 
     def _ensure_start(self, moment: Moment, message: int) -> None:
         """Time a job from now if its lease had expired, or is older than the cluster version."""
@@ -601,7 +647,7 @@ class Queue:
             self._drop_acked([record])
             self.acked += 1
         elif verb == NACK:
-            self._requeue(_refused(record), moment, row.argument_us)
+            self._return(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
             self._release(record, moment, row.argument_us)
         elif verb == REJECTED:
@@ -615,7 +661,8 @@ class Queue:
 
     def _may_lease_again(self, record: Record) -> bool:
         """Whether an expired lease may resume."""
-        return self.leases_left > 0 and record.row.group not in self.store.in_flight
+        in_flight = self.store.in_flight.get(record.row.group, 0)
+        return self.leases_left > 0 and in_flight < self.store.group_concurrency
 
     def _begin(self, record: Record, time_us: int) -> Record:
         """Count a delivery, and return its record with the visibility timeout restarted."""
@@ -629,8 +676,13 @@ class Queue:
 
     # --- expiry ---------------------------------------------------------------------------------
 
-    def expire(self, moment: Moment, message: int, deadline_us: int, worker: str = "") -> bool:
-        """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
+    def expire(
+        self, moment: Moment, message: int, deadline_us: int, worker: str = "", earlier: int = 0
+    ) -> bool:
+        """Apply a deadline that the leader saw pass. Return False if it no longer holds.
+
+        `earlier` counts the deadlines that this operation has already applied.
+        """
         store = self.store
         if deadline_us > moment.real_time_us:
             return False
@@ -646,9 +698,8 @@ class Queue:
             return True
         record = store.delayed.get(message)
         if record is not None and record.due_us == deadline_us:
-            store.take_delayed(record)
             ready_us = deadline_us if moment.supports(rules.QUEUE_ACTIVITY) else 0
-            self._requeue(record, moment, ready_us=ready_us)
+            self._end_delay(record, moment, ready_us, earlier)
             return True
         record = store.waiting.get(message)
         if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
@@ -679,7 +730,7 @@ class Queue:
                 fetched.append(record)
         for record in fetched:
             self.store.take_leased(record)
-            self._requeue(_settled(record), moment)
+            self._return(_settled(record), moment)
         return len(fetched)
 
     # --- moves ----------------------------------------------------------------------------------
@@ -689,6 +740,9 @@ class Queue:
         if self.store.causes.live:
             for record in records:
                 self.store.causes.drop_live(record.id)
+        if self.store.keys.by_id.count:
+            for record in records:
+                self.store.keys.discard(record.id)
 
     def _expire_ttl(self, record: Record, moment: Moment) -> None:
         self.expired += 1
@@ -711,12 +765,12 @@ class Queue:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, moment, reason, token=record.token if expired else 0)
         elif not expired:
-            self._requeue(_refused(record), moment, delay_us)
+            self._return(_refused(record), moment, delay_us)
         elif self._is_suspect(record, moment):
             suspect = replace(record, reason=SPARED if spared else SUSPECT)
-            self._requeue(suspect, moment, self._backoff_us(record))
+            self._return(suspect, moment, self._backoff_us(record))
         else:
-            self._requeue(record, moment)
+            self._return(record, moment)
 
     def _is_suspect(self, expired: Record, moment: Moment) -> bool:
         least = min(2, self.settings.max_deliveries - 1)
@@ -745,7 +799,35 @@ class Queue:
 
     def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
         due_us = _due_us(record.row, record.at_us, moment, delay_us)
+        if record.row.group and self._lets_group_pass(record):
+            record = record.apart()
         self.store.put_delayed(replace(record, due_us=due_us))
+
+    def _lets_group_pass(self, record: Record) -> bool:
+        """Whether the rest of its group goes on while a message is delayed."""
+        return self.store.group_concurrency > 1 or record.id in self.store.keys.by_id
+
+    def _end_delay(self, record: Record, moment: Moment, ready_us: int, earlier: int) -> None:
+        """Make a delayed message ready, behind those that are ready already."""
+        store, group = self.store, record.row.group
+        store.take_delayed(record)
+        position = moment.number * IDS_PER_OPERATION + earlier
+        if not moment.supports(features.TURNS):
+            self._requeue(record, moment, ready_us=ready_us)
+        elif not group or record.row.delay_us == APART or self._lets_group_pass(record):
+            self._requeue(record.at_position(position), moment, ready_us=ready_us)
+        else:
+            self._requeue(record, moment, ready_us=ready_us)
+            if (found := store.groups.get(group)) and found.offered == record.id:
+                store.set_turn(group, position)
+
+    def set_delay(self, record: Record, moment: Moment, delay_us: int, earlier: int) -> None:
+        """Make a ready or delayed message due after `delay_us`. `earlier` is as for `expire`."""
+        if delay_us:
+            self.store.take_unleased(record)
+            self._delay(_settled(record), moment, delay_us)
+        elif record.id in self.store.delayed:
+            self._end_delay(record, moment, moment.real_time_us, earlier)
 
     def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
         store = self.store
@@ -800,12 +882,13 @@ class Queue:
         delayed = self.store.delayed
         before = delayed.count
         for record in filter(None, map(delayed.get, ids)):
-            self.store.take_delayed(record)
-            self._requeue(record, moment, ready_us=moment.real_time_us)
+            self._end_delay(record, moment, moment.real_time_us, before - delayed.count)
         return before - delayed.count
 
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""
+        if self.schedules is not None:
+            self.store.usage.add_fixed(-self.schedules.memory())
         return chain(free_all(self.store), self.dedup.free())
 
     def redrive(self, time_us: int, redrive: Redrive) -> Counted:
@@ -878,6 +961,9 @@ class Queue:
             retrying=store.retrying,
             failed=failures.count,
             failing=may_hold_failed and failures.is_failing(time_us, self.acked, has_work),
+            group_concurrency=store.group_concurrency,
+            max_rate=self.max_rate,
+            schedules=len(self.schedule_names),
         )
 
     def check(self) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ...plugin import Moment
 from ..messages import Row
@@ -45,7 +46,7 @@ QUEUE_BYTES = 4 << 10
 MESSAGE_BYTES, RECORD_BYTES = 300, 240
 """Measured memory overhead of a row that was put alone, and the extra for a `Record`."""
 
-GROUP_BYTES, SEALED_BATCH_BYTES = 500, 450
+GROUP_BYTES, SEALED_BATCH_BYTES = 700, 450
 """The same for a message group, and for a `SealedBatch` besides its index."""
 
 HEADER_BYTES, TICK_BYTES = 180, 300
@@ -61,6 +62,9 @@ SPARED = "its lease expired over the limit"
 """The `reason` of a suspect that is over a lowered `max_deliveries`, until its next lease."""
 
 FIRST_PRIORITY = 127
+
+APART = -1
+"""The `delay_us` in the row of a delayed record that does not hold up its group."""
 
 NO_DEQUE: Any = ()
 """Stands for an empty deque, which would take 760 bytes, until there is something to append."""
@@ -93,6 +97,9 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     time), or when it became a dead letter (real time; 0 in old data). `reason` says why it was
     dead-lettered, or else is `SUSPECT`, `SPARED` or empty. A ready record keeps the `due_us` of the
     delay that it has just left.
+
+    After the put, the row's `delay_us` has no more use. So it keeps a `position` other than the id,
+    negated. A field for that would enlarge every record, and change every snapshot.
     """
 
     id: int
@@ -109,7 +116,18 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def rank(self) -> int:
         """Sort key among ready messages; lower goes first."""
-        return rank(self.row.priority, self.id)
+        return rank(self.row.priority, self.position)
+
+    @property
+    def position(self) -> int:
+        """Its place in the order of arrival, on the scale of ids."""
+        return -self.row.delay_us if self.row.delay_us < APART else self.id
+
+    def at_position(self, position: int) -> Record:
+        return replace(self, row=replace(self.row, delay_us=-position))
+
+    def apart(self) -> Record:
+        return replace(self, row=replace(self.row, delay_us=APART))
 
     @property
     def expires_us(self) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from .records import SEALED_BATCH_BYTES, Batch, SealedRow, size
+from .records import SEALED_BATCH_BYTES, Batch, Record, SealedRow, size
 
 _decode = msgspec.msgpack.Decoder(tuple[list[int], list[int]]).decode
 
@@ -46,6 +46,37 @@ class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def memory(self) -> int:
         return SEALED_BATCH_BYTES + len(self.index)
+
+    def around(self, priority: int, message: int) -> tuple[Record, list[SealedBatch]] | None:
+        """Return a message as a record, and the batches of the others; or None if it is absent."""
+        sizes, puts = _decode(self.index)
+        first, at_us, skipped = self.first, self.at_us, 0
+        for at in range(0, len(puts), 3):
+            first, at_us, length = first + puts[at], at_us + puts[at + 1], puts[at + 2]
+            if message < first + length:
+                break
+            first, skipped = first + length, skipped + length
+        if not first <= message < first + length or skipped == self.count:
+            return None
+        before, after = message - first, first + length - message - 1
+        place, others = skipped + before, []
+        if place:
+            earlier = puts[:at] + ([puts[at], puts[at + 1], before] if before else [])
+            others.append(self._part(0, sizes[:place], self.first, self.at_us, earlier))
+        if later := ([0, 0, after] if after else []) + puts[at + 3 :]:
+            head = message + 1 + later[0], at_us + later[1]
+            others.append(self._part(place + 1, sizes[place + 1 :], *head, [0, 0, *later[2:]]))
+        row = SealedRow(
+            b"", priority=priority, file=self.file, block=self.block,
+            position=self.position + place, size=sizes[place],
+        )  # fmt: skip
+        return Record(message, row, at_us), others
+
+    def _part(
+        self, skipped: int, sizes: list[int], first: int, at_us: int, puts: list[int]
+    ) -> SealedBatch:
+        address = self.file, self.block, self.position + skipped
+        return SealedBatch(*address, first, at_us, len(sizes), sum(sizes), _encode((sizes, puts)))
 
     def split(
         self, priority: int, count: int, bytes_max: int, below: int

@@ -8,7 +8,7 @@ out: a `FilePart` describes each before the first message that refers to it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby, starmap
+from itertools import groupby, islice, starmap
 from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias
 
@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from ...replica.body_files import BodyFile
-from ..messages import QueueSettings
+from ..messages import QueueSettings, ScheduleRow
 from ..settings import Sources
 from .causes import Cause
 from .outcomes import Failures
@@ -40,6 +40,9 @@ CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 
 ENCODED_BYTES = 40
 """Approximate encoded size of a record without body and headers."""
+
+PART_NAMES, NAME_COST = 100, CHUNK_BYTES // CHUNK_RECORDS
+"""Keys or groups in one part, and the bytes for which each counts besides its text."""
 
 WAITING, DELAYED, LEASED, DEAD, NOTES = 0, 1, 2, 3, 4
 
@@ -129,6 +132,28 @@ class SourcesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13
     sources: Sources
 
 
+class KeysPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
+    """Ids and their keys."""
+
+    keys: list[tuple[int, str]]
+
+
+class TurnsPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
+    """Groups and their turns. It follows the queue's records, and precedes each `AsidePart`."""
+
+    turns: list[tuple[str, int]]
+
+
+class PacePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
+    """Only for a queue that has a `max_rate`. It follows the `SourcesPart`."""
+
+    next_ns: int
+
+
+class SchedulePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
+    schedule: ScheduleRow
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -144,6 +169,10 @@ Part: TypeAlias = (
     | OutcomesPart
     | StartPart
     | SourcesPart
+    | KeysPart
+    | TurnsPart
+    | PacePart
+    | SchedulePart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -162,6 +191,10 @@ class Copy(msgspec.Struct, gc=False):
     causes: tuple[Iterable[tuple[int, Cause]], ...]
     sources: Sources | None
     dead_retention_us: int
+    keys: Iterable[tuple[int, str]]
+    turns: Iterable[tuple[str, int]]
+    pace: PacePart | None
+    schedules: Iterable[ScheduleRow]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -198,6 +231,10 @@ def _copy(queue: Queue) -> Copy:
         dedup=list(queue.dedup.entries),
         sources=queue.sources,
         dead_retention_us=queue.store.dead_retention_us,
+        keys=store.keys.by_id.capture(),
+        turns=store.groups.capture_turns(),
+        pace=PacePart(queue.pace.next_ns) if queue.pace else None,
+        schedules=list(queue.schedules.by_name.values()) if queue.schedules else (),
     )
 
 
@@ -259,6 +296,10 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             chunks.add(RetentionPart(copy.dead_retention_us))
         if copy.sources is not None:
             chunks.add(SourcesPart(copy.sources))
+        if copy.pace is not None:
+            chunks.add(copy.pace)
+        for schedule in copy.schedules:
+            yield from chunks.add_whole(SchedulePart(schedule), size(schedule.row))
         for level, sealed, taken, batches in copy.fresh:
             yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
@@ -271,6 +312,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             chunks.add(OutcomesPart(copy.failures))
         for start in copy.running.items():
             yield from chunks.add_whole(StartPart(*start), 0)
+        yield from _keys(chunks, iter(copy.keys))
+        yield from _turns(chunks, iter(copy.turns))
         yield from _aside(chunks, copy.aside)
         yield from _dedup(chunks, copy.dedup)
     yield from chunks.take()
@@ -332,6 +375,18 @@ def _records(chunks: _Chunks, place: int, records: Iterable[Record]) -> Iterator
         pending.clear()
         yield from chunks.take()
     add(pending)
+
+
+def _keys(chunks: _Chunks, keys: Iterator[tuple[int, str]]) -> Iterator[bytes]:
+    while some := list(islice(keys, PART_NAMES)):
+        yield from chunks.add_whole(KeysPart(some), sum([NAME_COST + len(key) for _, key in some]))
+
+
+def _turns(chunks: _Chunks, turns: Iterator[tuple[str, int]]) -> Iterator[bytes]:
+    """The groups without a turn count too, so that a chunk takes a bounded time."""
+    while some := list(islice(turns, PART_NAMES)):
+        part = TurnsPart([(name, turn) for name, turn in some if turn])
+        yield from chunks.add_whole(part, sum([NAME_COST + len(name) for name, _ in some]))
 
 
 def _aside(chunks: _Chunks, parts: list[AsidePart]) -> Iterator[bytes]:
@@ -430,6 +485,17 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         store.set_dead_retention(part.dead_retention_us)
     elif type(part) is SourcesPart:
         queue.set_sources(part.sources)
+    elif type(part) is KeysPart:
+        for message, key in part.keys:
+            store.own_keys().add(message, key)
+    elif type(part) is TurnsPart:
+        for name, turn in part.turns:
+            store.set_turn(name, turn)
+    elif type(part) is PacePart:
+        assert queue.pace is not None
+        queue.pace.next_ns = part.next_ns
+    elif type(part) is SchedulePart:
+        queue.own_schedules().store(part.schedule)
     else:
         assert type(part) is DedupPart
         for entry in part.records:

@@ -27,8 +27,9 @@ _SUSPECT = "Under a suspect's expired lease"
 
 TRANSITIONS = (
     Transition([ABSENT], "put", [READY, DELAYED]),
+    Transition([DELAYED, READY], "cancel", [ABSENT], "Also by a put that replaces its key"),
+    Transition([DELAYED, READY], "reschedule", [READY, DELAYED]),
     Transition([DELAYED], "deadline", [READY], "The delay ended"),
-    Transition([DELAYED], "end delay", [READY], "For a revoked Celery task"),
     Transition(
         [READY],
         "lease",

@@ -2,13 +2,15 @@
 
 Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
 messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
-that may be leased now. A message group offers only its first message, and only while none of the
-group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
-ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
+that may be leased now. A suspect (see `queue.py`) is ranked in `suspects` instead. Ready messages
+whose bodies cannot be read wait in `aside`.
 
-`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead`, `notes` and `causes` are replicated
-state, including their order. Everything else is derived. So is which records are packed: replicas
-may differ in that, and no outcome depends on it.
+A message group offers only its first message, and only while fewer than `group_concurrency` of its
+messages are leased. That message ranks behind the group's last lease, so groups take turns.
+
+`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead`, `notes`, `causes` and `keys` are
+replicated state, including their order, and so are the groups' turns. Everything else is derived.
+So is which records are packed: replicas may differ in that, and no outcome depends on it.
 
 Most queues never need most containers, which take 8 KiB even when empty. So a store shares the
 `UNUSED` ones until it first adds to one, and again after `trim`. Readers need no test for that.
@@ -16,7 +18,7 @@ Most queues never need most containers, which take 8 KiB even when empty. So a s
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import cast
 
 from msgspec.structs import replace
@@ -30,12 +32,14 @@ from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
 from .groups import Group, Groups
+from .keys import Keys
 from .notes import NOTE_BIT, split
 from .order import Order
 from .packed.pages import PagedMap
 from .packed.pairs import SortedPairs
 from .packed.records import DEAD, DELAYED, NOTES, WAITING
 from .records import (
+    APART,
     MESSAGE_BYTES,
     RECORD_BYTES,
     TICK_BYTES,
@@ -104,6 +108,7 @@ class Unused:
         self.groups = Groups(usage)
         self.aside = Aside()
         self.causes = Causes(usage)
+        self.keys = Keys(usage)
 
 
 UNUSED = Unused()
@@ -114,10 +119,10 @@ class MessageStore:
 
     __slots__ = (
         "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_order",
-        "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "groups", "holders",
-        "in_flight", "leased", "name", "notes", "order", "pinned", "pinned_bytes", "ready_times",
-        "retrying", "running", "shared", "streams", "suspects", "suspects_held", "ttls", "usage",
-        "waiting",
+        "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "further",
+        "group_concurrency", "groups", "holders", "in_flight", "keys", "leased", "name", "notes",
+        "order", "pinned", "pinned_bytes", "ready_times", "retrying", "running", "shared",
+        "streams", "suspects", "suspects_held", "ttls", "usage", "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
@@ -125,6 +130,8 @@ class MessageStore:
         self.shared = shared
         self.usage = Usage(shared)
         self.causes = UNUSED.causes
+        self.keys = UNUSED.keys
+        self.group_concurrency = 1
         self.bytes = 0
         self.leased: dict[int, Record] = {}
         self.dead = self.notes = UNUSED.records
@@ -142,7 +149,7 @@ class MessageStore:
         self.running: dict[int, int] = {}
         """Replicated state: the real time at which each leased message began, earliest first."""
         self.in_flight: dict[str, int] = {}
-        """The leased message of each group."""
+        """By group: the number of its leased messages."""
         self.suspects_held: dict[int, int] = {}
         """By client: the number of suspects leased to it."""
         self.clear()
@@ -160,6 +167,8 @@ class MessageStore:
         self.retrying = 0
         """Waiting and delayed messages that have been delivered before."""
         self.groups = UNUSED.groups
+        self.further = 0
+        """The sum of each `Group.further`."""
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
         self.behind_delay = 0
@@ -177,7 +186,8 @@ class MessageStore:
     @property
     def available(self) -> int:
         """Ready messages that may be leased to any consumer now."""
-        return self.fresh.count + self.order.count
+        ranked = self.order.count
+        return self.fresh.count + (ranked and ranked + self.further)
 
     @property
     def excess_suspects(self) -> int:
@@ -226,6 +236,12 @@ class MessageStore:
             self.causes = Causes(self.usage)
         return self.causes
 
+    def own_keys(self) -> Keys:
+        """`keys`, for adding to them."""
+        if self.keys is UNUSED.keys:
+            self.keys = Keys(self.usage)
+        return self.keys
+
     def trim(self) -> None:
         """Give up the memory of the containers that are empty."""
         if not self.waiting.count:
@@ -239,6 +255,8 @@ class MessageStore:
             self.clear_dead()
         if not self.aside.count:
             self.aside = UNUSED.aside
+        if not self.keys.by_id.count:
+            self.keys = UNUSED.keys
         if not self.causes.live and not self.causes.dead.count:
             self.causes = UNUSED.causes
         for table in (
@@ -266,6 +284,34 @@ class MessageStore:
         self.usage.add_fixed(batch.memory)
         self.usage.add_sealed(batch.count, batch.total)
 
+    def find_fresh(self, message: int) -> Record | None:
+        """Return a message that has no record as one, and leave it where it is."""
+        return self.fresh.find(message) or self.aside.find(message)
+
+    def give_record(self, message: int) -> Record | None:
+        """Move a message from its batch to `waiting`, and return it. None if no batch has it."""
+        if (record := self.aside.find(message)) is not None:
+            row = cast(SealedRow, record.row)
+            self.bring_back(row.file, row.block)
+        if (record := self.fresh.find(message)) is not None:
+            self.fresh.remove(record, self.usage)
+            self.bytes -= size(record.row)
+            self.usage.add_record(record)
+            self.put_waiting(record)
+        return record
+
+    def unleased(self, message: int) -> Record | None:
+        """The record of a ready or delayed message."""
+        return self.waiting.get(message) or self.delayed.get(message)
+
+    def take_unleased(self, record: Record) -> Callable[[Record], None]:
+        """Take a ready or delayed record, and return the method that would put it back."""
+        if record.id in self.delayed:
+            self.take_delayed(record)
+            return self.put_delayed
+        self.take_waiting(record)
+        return self.put_waiting
+
     def put_waiting(self, record: Record) -> None:
         if self.waiting is UNUSED.records:
             self._build_waiting()
@@ -292,7 +338,8 @@ class MessageStore:
         self.ttls.add_all([(one.expires_us, one.id) for one in records if one.row.ttl_us])
         self.order.add_all(records)
 
-    def take_waiting(self, record: Record) -> None:
+    def take_waiting(self, record: Record, turn: int = 0) -> None:
+        """With a `turn`, the rest of its group waits for that."""
         self.waiting.remove(record.id, record)
         self.ready_times.remove(record.due_us or record.at_us)
         self.retrying -= record.deliveries > 0
@@ -301,41 +348,41 @@ class MessageStore:
         if row.ttl_us:
             self.ttls.drop(record.expires_us, record.id)
         if row.group:
-            self._leave_group(record, 1, total)
+            self._leave_group(record, 1, total, turn)
         else:
             self._unrank(record)
 
-    def lease_waiting(self, record: Record, leased: Record) -> None:
+    def lease_waiting(self, record: Record, leased: Record, turn: int) -> None:
         """In this order, the next of its group is not unpacked and offered in between."""
         self.put_leased(leased)
-        self.take_waiting(record)
+        self.take_waiting(record, turn)
 
-    def _rank(self, record: Record) -> None:
+    def _rank(self, record: Record, turn: int = 0) -> None:
         if record.reason:
             self.suspects.add(suspect_key(record))
         else:
-            self.order.add(record)
+            self.order.add(record, turn)
 
-    def _unrank(self, record: Record) -> None:
+    def _unrank(self, record: Record, turn: int = 0) -> None:
         if self.aside.files and self.aside.discard_record(record):
             return
         if record.reason:
             self.suspects.remove(suspect_key(record))
         else:
-            self.order.remove(record)
+            self.order.remove(record, turn)
+
+    def turn_of(self, record: Record) -> int:
+        return self.groups[record.row.group].turn if record.row.group else 0
 
     def next_waiting(self, client: int) -> tuple[int, Record] | None:
         """The first record that may be leased to this client, and its rank."""
-        first = None
-        if self.order.count:
-            level, message = self.order.first
-            first = level << 64 | message
+        first = self.order.first if self.order.count else None
         if self.suspects and client not in self.suspects_held:
             key = self.suspects.first
             position = FRONT if self.excess_suspects else key >> 64
-            if first is None or position < first:
+            if first is None or position < first[0]:
                 return position, self.waiting[key & ID_MASK]
-        return None if first is None else (first, self.waiting[first & ID_MASK])
+        return None if first is None else (first[0], self.waiting[first[1]])
 
     def suspect_ranks(self) -> Iterator[int]:
         excess = self.excess_suspects
@@ -345,7 +392,7 @@ class MessageStore:
 
     def set_aside(self, record: Record) -> None:
         """Stop offering a ranked record."""
-        self._unrank(record)
+        self._unrank(record, self.turn_of(record))
         self._own_aside().add_record(record)
 
     def set_fresh_aside(self) -> bool:
@@ -360,8 +407,8 @@ class MessageStore:
         taken = self.aside.take(file, block)
         for priority, batch in taken.batches:
             self.fresh.put_sealed(priority, batch)
-        for message in taken.ids:
-            self._rank(self.waiting[message])
+        for record in map(self.waiting.__getitem__, taken.ids):
+            self._rank(record, self.turn_of(record))
 
     # --- delayed --------------------------------------------------------------------------------
 
@@ -372,7 +419,7 @@ class MessageStore:
         self.retrying += record.deliveries > 0
         self.bytes += size(record.row)
         self.delays.add(record.due_us, record.id)
-        if record.row.group:
+        if record.row.group and record.row.delay_us != APART:
             self._join_group(record)
 
     def put_all_delayed(self, records: Sequence[Record], total: int) -> None:
@@ -390,7 +437,7 @@ class MessageStore:
         self.retrying -= record.deliveries > 0
         self.bytes -= size(record.row)
         self.delays.drop(record.due_us, record.id)
-        if record.row.group:
+        if record.row.group and record.row.delay_us != APART:
             self._leave_group(record)
 
     # --- leased ---------------------------------------------------------------------------------
@@ -429,8 +476,7 @@ class MessageStore:
         if record.reason:
             self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
         if record.row.group:
-            self.in_flight[record.row.group] = record.id
-            self._pin(record.row, 1)
+            self._count_in_flight(record.row.group, 1)
 
     def renew_leased(self, record: Record, renewed: Record) -> None:
         """Replace a lease by one with the same holder and token."""
@@ -461,10 +507,8 @@ class MessageStore:
             del self.clients[record.client]
         if record.reason and (held := self.suspects_held.pop(record.client) - 1):
             self.suspects_held[record.client] = held
-        group = record.row.group
-        if group and self.in_flight.get(group) == record.id:
-            del self.in_flight[group]
-            self._pin(record.row, -1)
+        if record.row.group:
+            self._count_in_flight(record.row.group, -1)
 
     def _holder(self, client: int, consumer: int) -> dict[int, int]:
         key = (client, consumer)
@@ -480,6 +524,7 @@ class MessageStore:
             self._build_dead()
         self.dead.add(record.id, record)
         self.dead_order.add(record.id)
+        self.keys.discard(record.id)
         self.causes.mark_dead(record.id)
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
@@ -580,6 +625,7 @@ class MessageStore:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
         for container in (self.waiting, self.delayed, self.dead, self.notes, self.causes.dead):
             container.pack(sealed)
+        self.keys.by_id.pack()
         self.trim()
 
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
@@ -602,6 +648,8 @@ class MessageStore:
         self.usage.drop_record(record)
         if self.causes.live:
             self.causes.drop_live(record.id)
+        if self.keys.by_id.count:
+            self.keys.discard(record.id)
 
     def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
         """Drop some of the oldest messages that could be leased: at most `count`, stopping once
@@ -609,9 +657,8 @@ class MessageStore:
         if self.aside.files:  # or they could fill the queue for good
             file = min(self.aside.files)
             self.bring_back(file, min(self.aside.files[file]))
-        offered = self.oldest_offered()
-        if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
-            below = UNLIMITED if offered is None else offered.id
+        below, offered = self.oldest_offered()
+        if self.fresh.count and self.fresh.oldest()[0] < below:
             if (block := self.fresh.take_block(count, bytes_max, below)) is not None:
                 self.bytes -= block.total
                 self.usage.add_fixed(-block.memory)
@@ -644,23 +691,45 @@ class MessageStore:
 
     # --- groups ---------------------------------------------------------------------------------
 
+    def set_group_concurrency(self, concurrency: int) -> None:
+        """A change visits every group that it can affect."""
+        if concurrency != self.group_concurrency:
+            self.group_concurrency = concurrency
+            for name in dict.fromkeys([*self.in_flight, *self.groups.with_several()]):
+                if (group := self.groups.open(name)) is not None:
+                    self._on_group_changed(group, name)
+
+    def set_turn(self, name: str, turn: int) -> None:
+        """Let a group's next message rank no earlier than `turn`."""
+        if (group := self.groups.open(name)) is not None:
+            self._set_turn(group, turn)
+            self._on_group_changed(group, name)
+
+    def _set_turn(self, group: Group, turn: int) -> None:
+        if group.offered:
+            self._unrank(self.waiting[group.offered], group.turn)
+            group.offered = 0
+        self.groups.set_turn(group, turn)
+
     def _join_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
-        row = record.row
         if self.groups is UNUSED.groups:
             self.groups = Groups(self.usage)
-        group = self.groups.join(row.group, record.id)
-        self._count_ready(group, row, ready, ready_bytes)
-        self._on_group_changed(group, row)
+        group = self.groups.join(record, is_delayed=not ready)
+        self._count_ready(group, record.row, ready, ready_bytes)
+        self._on_group_changed(group, record.row.group)
 
-    def _leave_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
-        row = record.row
-        group = self.groups.leave(row.group, record.id)
-        self._count_ready(group, row, -ready, -ready_bytes)
+    def _leave_group(
+        self, record: Record, ready: int = 0, ready_bytes: int = 0, turn: int = 0
+    ) -> None:
+        group = self.groups.leave(record, is_delayed=not ready)
+        self._count_ready(group, record.row, -ready, -ready_bytes)
         if group.offered == record.id:
-            self._unrank(record)
+            self._unrank(record, group.turn)
             group.offered = 0
-        if group.count:
-            self._on_group_changed(group, row)
+        if group.members.count:
+            if turn:
+                self._set_turn(group, turn)
+            self._on_group_changed(group, record.row.group)
 
     def _count_ready(self, group: Group, row: Row, count: int, total: int) -> None:
         group.ready += count
@@ -671,32 +740,38 @@ class MessageStore:
             self.pinned += count
             self.pinned_bytes += total
 
-    def _pin(self, row: Row, sign: int) -> None:
-        if (group := self.groups.open(row.group)) is not None:
-            self.pinned += sign * group.ready
-            self.pinned_bytes += sign * group.ready_bytes
-            self._on_group_changed(group, row)
+    def _count_in_flight(self, name: str, change: int) -> None:
+        before = self.in_flight.pop(name, 0)
+        if after := before + change:
+            self.in_flight[name] = after
+        if (group := self.groups.open(name)) is not None:
+            if not (before and after):
+                self.pinned += change * group.ready
+                self.pinned_bytes += change * group.ready_bytes
+            self._on_group_changed(group, name)
 
-    def _on_group_changed(self, group: Group, row: Row) -> None:
-        self._offer(group, row.group)
-        if self.usage.sealed and row.group not in self.in_flight:
-            self.groups.pack(row.group)
+    def _on_group_changed(self, group: Group, name: str) -> None:
+        self._offer(group, name)
+        if self.usage.sealed and name not in self.in_flight:
+            self.groups.pack(name)
 
     def _offer(self, group: Group, name: str) -> None:
         """Offer the first of the group, if it may be leased, and no other."""
-        first = group.ids.first
-        is_free = name not in self.in_flight
-        is_delayed = is_free and group.ready < group.count and first in self.delayed
+        free = self.group_concurrency - self.in_flight.get(name, 0)
+        head, is_delayed = group.head(self.group_concurrency == 1) if free > 0 else (0, False)
         if is_delayed != group.is_delayed:
             group.is_delayed = is_delayed
             self.behind_delay += group.ready if is_delayed else -group.ready
-        wanted = first if is_free and not is_delayed else 0
+        wanted = 0 if is_delayed else head
+        further = min(free, group.ready) - 1 if wanted else 0
+        self.further += further - group.further
+        group.further = further
         if wanted == group.offered:
             return
         if group.offered:
-            self._unrank(self.waiting[group.offered])
+            self._unrank(self.waiting[group.offered], group.turn)
         if wanted:
-            self._rank(self.waiting[wanted])
+            self._rank(self.waiting[wanted], group.turn)
         group.offered = wanted
 
     # --- inspection -----------------------------------------------------------------------------
@@ -710,13 +785,14 @@ class MessageStore:
             found.append(self.fresh.oldest()[1])
         return min(found) if found else None
 
-    def oldest_offered(self) -> Record | None:
-        """The record in `order` with the lowest id, or the next suspect if that is older. Only
+    def oldest_offered(self) -> tuple[int, Record | None]:
+        """The lowest position in `order` and its record, or the next suspect if that is older. Only
         each priority's first can be it."""
         heads = self.order.heads()
         if self.suspects:
-            heads.append(self.suspects.first & ID_MASK)
-        return self.waiting[min(heads)] if heads else None
+            heads.append((suspect := self.suspects.first & ID_MASK, suspect))
+        position, message = min(heads, default=(UNLIMITED, 0))
+        return position, self.waiting.get(message)
 
     def sealed_batches(self) -> Iterator[SealedBatch]:
         for lane in self.fresh.lanes.values():
@@ -740,5 +816,5 @@ class MessageStore:
 def suspect_key(record: Record) -> int:
     """Its rank, then its id. After its first redelivery, a suspect ranks as if it had been put
     when it was last leased; tokens and ids are on one scale."""
-    position = record.token if record.deliveries > 1 and record.token else record.id
+    position = record.token if record.deliveries > 1 and record.token else record.position
     return rank(record.row.priority, position) << 64 | record.id

@@ -6,12 +6,10 @@ Failure texts returned by `apply` are replicated state and must not be reworded.
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from operator import itemgetter
 from typing import Any
 
 from ...errors import Code
@@ -21,10 +19,10 @@ from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.body_files import Blocks, BodyFile
 from ...replica.replica import Replica
 from ..messages import (
-    CAUSE_BYTES_MAX,
     IDS_PER_OPERATION,
     ROOM,
     STALE,
+    CancelMessages,
     CauseCounts,
     Compact,
     ConditionStatus,
@@ -36,12 +34,12 @@ from ..messages import (
     Declared,
     DeclareSettings,
     DeleteQueue,
+    DeleteSchedule,
     Delivered,
     Discard,
     DropDeadLetters,
     EndDelays,
     Expire,
-    FailureRow,
     FindMessages,
     FoundMessages,
     GetActivity,
@@ -50,13 +48,13 @@ from ..messages import (
     Lease,
     Leased,
     ListLostBodies,
+    ListSchedules,
     MarkUnreadable,
     Peek,
-    Peeked,
-    PeekedRow,
     Processed,
     Purge,
     Put,
+    PutSchedule,
     QueueSettings,
     QueueStats,
     QueueStatsList,
@@ -65,8 +63,12 @@ from ..messages import (
     RecordLeases,
     Redrive,
     ReportBusy,
+    RescheduleMessages,
     ResolveByCause,
-    Row,
+    RunSchedule,
+    Scheduled,
+    ScheduleList,
+    ScheduleRow,
     Seal,
     Settle,
     Settled,
@@ -80,19 +82,14 @@ from ..messages import (
     WatchQueues,
     clip,
 )
-from . import invariants, notes, snapshot
-from .causes import EXPIRED, NAME_BYTES_MAX, REFUSED, REJECTION
+from . import edits, invariants, snapshot
+from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded
 from .files import FileBuilder, compact_block
+from .peeking import peek
 from .queue import Queue
-from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
-from .store import ID_MASK, MessageStore, Shared
-
-PEEK_BYTES = 1 << 20
-"""Limit on bodies, headers and causes per peek. The first message is always returned."""
-
-PEEK_SCAN_MAX = 20 * STEP
-"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
+from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, SealedRow
+from .store import MessageStore, Shared
 
 STATS_MAX = 1_000
 
@@ -113,6 +110,8 @@ class QueueTable(StateMachine):
         self.names: list[str] = []
         self.prefixes = Prefixes()
         self.dirty: dict[str, None] = {}
+        self.changed_schedules: dict[tuple[str, str], None] = {}
+        """As `dirty`, by queue and name."""
         self._garbage: deque[Iterator[None]] = deque()
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Declare: self._declare,
@@ -126,6 +125,11 @@ class QueueTable(StateMachine):
             Discard: self._discard,
             DropDeadLetters: self._drop_dead_letters,
             EndDelays: self._end_delays,
+            CancelMessages: self._edit,
+            RescheduleMessages: self._edit,
+            PutSchedule: self._put_schedule,
+            DeleteSchedule: self._delete_schedule,
+            RunSchedule: self._run_schedule,
             Purge: self._purge,
             DeleteQueue: self._delete,
             Redrive: self._redrive,
@@ -165,12 +169,12 @@ class QueueTable(StateMachine):
             return CauseCounts(counts, len(queue.store.dead) - sum(count for _, count in counts))
         if type(query) is FindMessages:
             return FoundMessages(queue.store.may_hold(query.ids))
+        if type(query) is ListSchedules:
+            return queue.schedules.page(query.after) if queue.schedules else ScheduleList(())
         assert type(query) is Peek, query
-        records, next_delayed = peek(queue, query, moment)
-        if any(type(record.row) is SealedRow for record in records):
-            return _NOT_READ
-        failures = failures_of(queue.store, records, moment)
-        return peeked(query, records, next_delayed, failures, [record.row for record in records])
+        selected = peek(queue.store, query, moment, moment.real_time_us)
+        rows = [record.row for record in selected.records]
+        return _NOT_READ if SealedRow in map(type, rows) else selected.result(rows)
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -233,6 +237,8 @@ class QueueTable(StateMachine):
         for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
             deleted = Delivered(queue.name, consumer, after=0, deliveries=(), deleted=True)
             moment.notify(client, deleted)
+        for name in queue.schedule_names:
+            self._on_schedule_changed(queue, name)
         self._garbage.append(queue.delete())
         self.dirty[queue.name] = None
         return Counted(count)
@@ -253,6 +259,8 @@ class QueueTable(StateMachine):
         if queue is None or operation.expects & ~queue.declared:
             return NO_QUEUE
         self.dirty[queue.name] = None
+        if operation.key:
+            return edits.put_with_key(queue, moment, operation)
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
             return stored
         if moment.digest and queue.dedup.entries:
@@ -292,6 +300,15 @@ class QueueTable(StateMachine):
             return NO_QUEUE
         self.dirty[queue.name] = None
         return Counted(queue.end_delays(moment, operation.ids))
+
+    def _edit(self, moment: Moment, operation: CancelMessages | RescheduleMessages) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        if isinstance(operation, CancelMessages):
+            return Counted(edits.cancel(queue, operation))
+        return Counted(edits.reschedule(queue, moment, operation))
 
     def _redrive(self, moment: Moment, operation: Redrive) -> Result:
         queue = self.queues.get(operation.queue)
@@ -333,7 +350,7 @@ class QueueTable(StateMachine):
                 continue
             if not message:
                 queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
-            elif not queue.expire(moment, message, deadline_us, workers.get(message, "")):
+            elif not queue.expire(moment, message, deadline_us, workers.get(message, ""), count):
                 continue
             self.dirty[name] = None
             count += 1
@@ -346,6 +363,41 @@ class QueueTable(StateMachine):
         self.dirty[queue.name] = None
         client, consumer = operation.client, operation.consumer
         return Processed(queue.recall(moment, client, consumer, operation.up_to, STEP))
+
+    # --- schedules ------------------------------------------------------------------------------
+
+    def schedule(self, queue: str, name: str) -> ScheduleRow | None:
+        schedules = self.queues[queue].schedules if queue in self.queues else None
+        return schedules.by_name.get(name) if schedules else None
+
+    def _put_schedule(self, moment: Moment, operation: PutSchedule) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        stored = queue.own_schedules().declare(operation.schedule, moment.number)
+        if isinstance(stored, Failure):
+            return stored
+        self._on_schedule_changed(queue, stored.name)
+        return Scheduled(stored.next_us)
+
+    def _delete_schedule(self, moment: Moment, operation: DeleteSchedule) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None or queue.schedules is None or not queue.schedules.remove(operation.name):
+            return Counted(0)
+        self._on_schedule_changed(queue, operation.name)
+        return Counted(1)
+
+    def _run_schedule(self, moment: Moment, run: RunSchedule) -> Result:
+        queue, message = self.queues.get(run.queue), moment.number * IDS_PER_OPERATION
+        if queue is None or queue.schedules is None:
+            return Processed(0)
+        if (row := queue.schedules.advance(run, message)) is not None:
+            queue.put_record(message, row, moment)
+        self._on_schedule_changed(queue, run.name)
+        return Processed(int(row is not None))
+
+    def _on_schedule_changed(self, queue: Queue, name: str) -> None:
+        self.dirty[queue.name] = self.changed_schedules[queue.name, name] = None
 
     # --- body files -----------------------------------------------------------------------------
 
@@ -483,7 +535,8 @@ class QueueTable(StateMachine):
 
     def size(self) -> int:
         return sum(
-            1 + queue.store.count + len(queue.dedup.entries) for queue in self.queues.values()
+            1 + queue.store.count + len(queue.dedup.entries) + len(queue.schedule_names)
+            for queue in self.queues.values()
         )
 
     def check(self) -> None:
@@ -526,135 +579,3 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
     most, most_bytes = queue.settings.max_length, queue.settings.max_bytes
     count, total = min(count, most or count), min(max(total, 1), most_bytes or total + 1)
     return queue.has_room(count, total)
-
-
-def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
-    """Return the messages followed by their notes, and `Peeked.next_delayed`."""
-    records: list[Record] = []
-    total = scanned = 0
-    count = min(query.count, STEP)
-    soonest: list[Record] = []
-    live = _next(queue, moment)
-    if query.retrying:
-        live = _retrying(queue.store)
-    elif query.soonest:
-        soonest = _soonest(queue.store, query.delayed, count + 1)
-        live = islice(soonest, count)
-    elif query.delayed:
-        live = _delayed(queue.store, query.delayed)
-    elif query.leases:
-        live = _leased(queue.store, query.leases)
-    for record in islice(_dead(queue.store, query.after) if query.dead else live, PEEK_SCAN_MAX):
-        if len(records) >= count:
-            break
-        if not queue.store.shared.is_unreadable(record.row):
-            total += size(record.row) + _cause_bytes(queue.store, record)
-            if total > PEEK_BYTES and records:
-                break
-            records.append(record)
-        scanned += 1
-    if query.dead:
-        found = filter(None, map(queue.store.note_of, records))
-        records += [note for note in found if not queue.store.shared.is_unreadable(note.row)]
-    if query.soonest:
-        return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
-    return records, max(0, min(query.delayed, len(queue.store.delayed)) - scanned)
-
-
-def _cause_bytes(store: MessageStore, record: Record) -> int:
-    if (cause := store.causes.get(record.id)) is None:
-        return 0
-    note = store.note_of(record)
-    text_bytes = len(cause.text.encode()) if note is None else min(size(note.row), CAUSE_BYTES_MAX)
-    return len(f"{cause.type}{cause.worker}".encode()) + text_bytes
-
-
-def failures_of(
-    store: MessageStore, records: Iterable[Record], moment: Moment
-) -> dict[int, FailureRow]:
-    states = {"ready": store.waiting, "delayed": store.delayed, "leased": store.leased}
-    failures = {}
-    for record in records:
-        if cause := store.causes.get(record.id):
-            state = next((name for name, ids in states.items() if record.id in ids), "dead")
-            age_us = max(0, moment.real_time_us - cause.at_us)
-            failures[record.id] = FailureRow(cause.type, cause.text, cause.worker, age_us, state)
-    return failures
-
-
-def peeked(
-    query: Peek,
-    records: Iterable[Record],
-    next_delayed: int,
-    failures: Mapping[int, FailureRow],
-    rows: Iterable[Row | None],
-) -> Peeked:
-    """`rows` are the records' whole rows. Without one, only a dead letter is shown, and empty."""
-    messages = []
-    read = list(zip(records, rows, strict=True))
-    note_rows = {record.id: row for record, row in read if record.id & notes.NOTE_BIT}
-    for record, found in read:
-        if record.id not in note_rows and (found is not None or query.dead):
-            row, failure = found or record.row, failures.get(record.id)
-            if query.dead and failure is not None:
-                note = note_rows.get(record.id | notes.NOTE_BIT)
-                record, failure = notes.join(record, failure, note)
-            reason = _full_reason(record, failure) if query.dead else ""
-            messages.append(
-                PeekedRow(
-                    record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
-                    row.group, reason, failure,
-                )
-            )  # fmt: skip
-    return Peeked(tuple(messages), next_delayed)
-
-
-def _full_reason(dead: Record, failure: FailureRow | None) -> str:
-    """Add what the last nack said."""
-    if failure is None or failure.type in (EXPIRED, REJECTION):
-        return dead.reason
-    kind = "" if failure.type == REFUSED else failure.type
-    return ": ".join(filter(None, (dead.reason, kind, failure.text)))
-
-
-def _retrying(store: MessageStore) -> Iterator[Record]:
-    for message in reversed(store.causes.live):
-        yield store.delayed.get(message) or store.leased.get(message) or store.waiting[message]
-
-
-def _delayed(store: MessageStore, position: int) -> Iterator[Record]:
-    return store.delayed.latest_first(skip=max(0, store.delayed.count - position))
-
-
-def _soonest(store: MessageStore, after: int, count: int) -> list[Record]:
-    """The delayed messages that come due next after the message `after`."""
-    last = store.delayed.get(after)
-    start = (0, 0) if last is None else (last.due_us, last.id + 1)
-    entries = islice(store.delays.entries.starting_at(*start), count)
-    return [store.delayed[message] for _, message in entries]
-
-
-def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[Record]:
-    for message, token in leases:
-        record = store.leased.get(message)
-        if record is not None and record.token == token:
-            yield record
-
-
-def _dead(store: MessageStore, after: int) -> Iterator[Record]:
-    return (store.dead[message] for message, _ in store.dead_order.starting_at(after + 1))
-
-
-def _next(queue: Queue, moment: Moment) -> Iterator[Record]:
-    """Yield the available messages in delivery order."""
-    store = queue.store
-    fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
-    suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
-    order = store.order.live_at(moment.real_time_us)
-    ranked = heapq.merge(
-        ((record.rank, record) for record in fresh),
-        ((level << 64 | message, store.waiting[message]) for level, message in order),
-        zip(store.suspect_ranks(), suspects, strict=True),
-        key=itemgetter(0),
-    )
-    return (record for _, record in ranked if not record.is_overdue(moment))

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coterie.protocols.queue.messages import EndDelays, MarkUnreadable, Peek
-from coterie.protocols.queue.state import table
+from coterie.protocols.queue.state import peeking
 
 from support.queue_partition import SECOND, Partition
 
@@ -37,7 +37,7 @@ def test_pages_pass_unreadable_bodies_and_show_each_other_message_once(limit, mo
     partition.put(*(b"%d" % number for number in range(10)), delay_us=99 * SECOND)
     partition.apply(partition.sealing(block_bytes=1))
     partition.apply(MarkUnreadable(partition.moment.number, (0, 3, 4, 5, 6, 8)))
-    monkeypatch.setattr(table, *limit)
+    monkeypatch.setattr(peeking, *limit)
     position, bodies = 1_000, []
     for _ in range(5):
         page = partition.peek(Peek("q", 9, delayed=position))

@@ -17,7 +17,7 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
-from coterie.protocols.queue.state import table
+from coterie.protocols.queue.state import peeking
 
 from support.backlog_leader import Leader
 from support.queue_leader import come
@@ -108,5 +108,5 @@ def test_a_leader_seals_notes_and_reads_them_back():
 
 
 def test_notes_count_towards_the_size_of_a_peek(monkeypatch):
-    monkeypatch.setattr(table, "PEEK_BYTES", 1_000)
+    monkeypatch.setattr(peeking, "PEEK_BYTES", 1_000)
     assert len(with_dead_letters([LONG] * 5).peek(DEAD).messages) == 3

@@ -9,7 +9,7 @@ import pytest
 from coterie.protocols.queue.backlog import spilling
 from coterie.protocols.queue.messages import REJECTED, Peek, Purge, Put, Row, Settlement
 from coterie.protocols.queue.plugin import EXPIRIES_MAX
-from coterie.protocols.queue.state import table
+from coterie.protocols.queue.state import peeking
 from coterie.protocols.queue.state.packed import pages, pairs
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -125,7 +125,7 @@ def test_a_flood_of_due_messages_holds_up_no_other_queue():
 
 @pytest.mark.parametrize("live", [{}, {"ttl_us": DAY}, {"group": "g", "priority": -1}])
 def test_a_peek_passes_over_expired_messages_without_unpacking_them(monkeypatch, live):
-    monkeypatch.setattr(table, "PEEK_SCAN_MAX", 10)
+    monkeypatch.setattr(peeking, "PEEK_SCAN_MAX", 10)
     monkeypatch.setattr(pairs, "CHUNK", 16)
     partition = Partition()
     partition.declare()

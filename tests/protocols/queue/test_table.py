@@ -172,7 +172,7 @@ def test_a_delayed_message_is_given_to_nobody_before_its_time(partition: Partiti
     assert queue_stats(partition).delayed == 1
     partition.put(b"b")
     partition.pass_time(0.2)
-    assert partition.bodies() == [b"late", b"b"], "by its id it came before"
+    assert partition.bodies() == [b"b", b"late"], "it became ready later"
 
 
 def test_while_paused_nothing_is_delivered(partition: Partition) -> None:

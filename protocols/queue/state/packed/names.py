@@ -18,6 +18,7 @@ CHUNK_OVERHEAD_BYTES = 110
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_chunk = msgspec.msgpack.Decoder(dict[bytes, Raw]).decode
+_decode_whole = msgspec.msgpack.Decoder(dict[bytes, list[int]]).decode
 _decode_value = msgspec.msgpack.Decoder(list[int]).decode
 _EMPTY = Raw(_encode(()))
 
@@ -36,6 +37,11 @@ class PackedNames:
     def __iter__(self) -> Iterator[str]:
         for chunk in self._chunks:
             yield from map(bytes.decode, sorted(_decode_chunk(chunk)))
+
+    def capture(self) -> Iterator[tuple[str, list[int]]]:
+        """The present entries in order, to be read while the map changes."""
+        chunks = map(_decode_whole, self._chunks.copy())
+        return ((key.decode(), chunk[key]) for chunk in chunks for key in sorted(chunk))
 
     def get(self, name: str) -> list[int] | None:
         key = name.encode()

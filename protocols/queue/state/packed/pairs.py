@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import compress
 
 CHUNK = 512
 """Chunks have between a quarter of this length and twice this length, unless there is only one."""
@@ -57,11 +56,16 @@ class SortedPairs:
                 yield from zip(majors[slot:], minors[slot:], strict=True)
                 slot = 0
 
-    def with_minor_above(self, bound: int) -> Iterator[int]:
-        """Yield the majors of those pairs."""
+    def first_from(self, major: int) -> tuple[int, int]:
+        """The smallest pair with at least this major; there must be one."""
+        place, slot = self._locate(major, 0)
+        majors, minors = self._chunks[place]
+        return majors[slot], minors[slot]
+
+    def with_minor_above(self, bound: int) -> Iterator[tuple[int, int]]:
         for majors, minors in self._chunks:
             if max(minors) > bound:
-                yield from compress(majors, [minor > bound for minor in minors])
+                yield from (pair for pair in zip(majors, minors, strict=True) if pair[1] > bound)
 
     def add(self, major: int, minor: int = 0) -> None:
         self.count += 1

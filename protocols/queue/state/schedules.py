@@ -1,0 +1,89 @@
+"""The schedules of one queue, which put a message at each of their times.
+
+A schedule stores only the wall time of its next run. Nodes may have different time zone data, so
+the leader computes each such time (`delivery/schedule_runs.py`), and the log carries it.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+
+from msgspec.structs import replace
+
+from ...errors import Code
+from ...plugin import Failure
+from ..messages import SCHEDULE_HEADER, Row, RunSchedule, ScheduleList, ScheduleRow
+from .records import STEP, size, text_memory
+from .usage import Usage
+
+SCHEDULES_MAX = 10_000
+"""Of one queue."""
+
+SCHEDULE_BYTES = 900
+"""Memory of a schedule and of the leader's timer, besides its texts."""
+
+LISTED_BYTES = 1 << 20
+
+_TOO_MANY = Failure(Code.NO_ROOM, f"the queue has {SCHEDULES_MAX} schedules; unschedule some")
+
+
+class Schedules:
+    """`by_name` is replicated state, including its order."""
+
+    __slots__ = ("_usage", "by_name")
+
+    def __init__(self, usage: Usage) -> None:
+        self.by_name: dict[str, ScheduleRow] = {}
+        self._usage = usage
+
+    def declare(self, new: ScheduleRow, number: int) -> ScheduleRow | Failure:
+        """Store a schedule in the operation `number`. With its old times, it keeps its next run."""
+        old = self.by_name.get(new.name)
+        if old is None and len(self.by_name) >= SCHEDULES_MAX:
+            return _TOO_MANY
+        if old is not None and old.times == new.times:
+            new = replace(old, row=new.row)
+        else:
+            new = replace(new, revision=number, last_id=old.last_id if old else 0)
+        self.store(new)
+        return new
+
+    def store(self, schedule: ScheduleRow) -> None:
+        old = self.by_name.get(schedule.name)
+        self._usage.add_fixed(_memory(schedule) - (_memory(old) if old else 0))
+        self.by_name[schedule.name] = schedule
+
+    def remove(self, name: str) -> bool:
+        """Return whether there was such a schedule."""
+        if (old := self.by_name.pop(name, None)) is not None:
+            self._usage.add_fixed(-_memory(old))
+        return old is not None
+
+    def advance(self, run: RunSchedule, message: int) -> Row | None:
+        """Move a schedule to its next time. Return the row to put as `message`, if any."""
+        old = self.by_name.get(run.name)
+        if old is None or (old.revision, old.next_us) != (run.revision, run.due_us):
+            return None
+        last_id = message if run.puts else old.last_id
+        self.by_name[run.name] = replace(old, next_us=run.next_us, last_id=last_id)
+        headers = (*old.row.headers, (SCHEDULE_HEADER, run.name))
+        return replace(old.row, headers=headers, wall_us=run.due_us) if run.puts else None
+
+    def page(self, after: str) -> ScheduleList:
+        """The next schedules by name."""
+        names = nsmallest(STEP + 1, (name for name in self.by_name if name > after))
+        rows: list[ScheduleRow] = []
+        total = 0
+        for name in names[:STEP]:
+            if total < LISTED_BYTES:
+                rows.append(self.by_name[name])
+                total += _memory(rows[-1])
+        return ScheduleList(tuple(rows), more=len(rows) < len(names))
+
+    def memory(self) -> int:
+        return sum(map(_memory, self.by_name.values()))
+
+
+def _memory(schedule: ScheduleRow) -> int:
+    texts = schedule.name + schedule.cron + schedule.timezone + schedule.row.group
+    return SCHEDULE_BYTES + text_memory(texts) + size(schedule.row)
