@@ -26,7 +26,7 @@ from .api import (
     task_backends,
     task_enqueued,
 )
-from .deaths import dead_letter_of, mark_dead
+from .deaths import dead_letter_of, mark_dead, was_redriven
 from .outbox import Outbox, new_id
 from .records import Record, Task, TaskResult
 from .table import in_transaction
@@ -230,6 +230,13 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             mark_dead(record, letter)
         return record
 
+    def _notice_redrive(self, record: Record) -> None:
+        """Make a failed task's record ready, if the task waits in its queue again."""
+        queue = self.site.queue(record.queue_name)
+        if self.patience.call(lambda: was_redriven(record, queue)):
+            record.status = "READY"
+            record.times.pop("finished_at", None)
+
     def get_result(self, result_id: str) -> TaskResult:
         if not self.supports_get_result:
             raise NotImplementedError("this backend keeps no results, because RESULT_TTL is 0")
@@ -244,5 +251,7 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             raise TaskResultDoesNotExist(result_id)
         if not record.is_finished:
             record = self._notice_death(record)
+        elif record.status == "FAILED":
+            self._notice_redrive(record)
         is_known = record.backend in task_backends.settings
         return record.to_result(record.backend if is_known else self.alias)

@@ -1,7 +1,7 @@
-"""Finds out whether a task that its record calls unfinished has become a dead letter.
+"""Finds out whether a task has become a dead letter, or was redriven, unknown to its record.
 
-No worker of the backend sees such a death: the last lease has expired, or another framework's
-worker has given up on the message. So whoever reads the result asks the queue.
+No worker of the backend sees a redrive, or a death because the last lease has expired or another
+framework's worker has given up on the message. So whoever reads the result asks the queue.
 """
 
 from __future__ import annotations
@@ -23,10 +23,8 @@ class WorkerLost(Exception):
 
 def dead_letter_of(record: Record, queue: Queue) -> PeekedMessage | None:
     """A task's message is known once it has started. Only a long overdue task is searched for."""
-    if record.message_id:
-        for letter in queue.dead_letters(1, after=str(int(record.message_id) - 1)):
-            if _belongs_to(record, letter):
-                return letter
+    if (message := _own_message(record, queue)) is not None:
+        return message if message.state == "dead" else None
     if _idle_s(record) < UNCLAIMED_S:
         return None
     after = None
@@ -38,12 +36,22 @@ def dead_letter_of(record: Record, queue: Queue) -> PeekedMessage | None:
     return None
 
 
+def was_redriven(record: Record, queue: Queue) -> bool:
+    """Whether the message of a failed task is in its queue, and is no dead letter."""
+    message = _own_message(record, queue)
+    return message is not None and message.state != "dead"
+
+
 def mark_dead(record: Record, letter: PeekedMessage) -> None:
     died_at = letter.failure.at if letter.failure else time.time()
     record.status = "FAILED"
     zone = datetime.fromisoformat(record.times["enqueued_at"]).tzinfo  # None without `USE_TZ`
     record.times["finished_at"] = datetime.fromtimestamp(died_at, zone).isoformat()
     record.add_error(WorkerLost(letter.reason))
+
+
+def _own_message(record: Record, queue: Queue) -> PeekedMessage | None:
+    return queue.find(record.message_id) if record.message_id else None
 
 
 def _belongs_to(record: Record, letter: PeekedMessage) -> bool:

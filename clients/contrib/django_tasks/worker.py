@@ -154,8 +154,10 @@ class Worker:
         logger.error("Task %s (%s) has failed", record.id, record.path, exc_info=error)
         with contextlib.suppress(CoterieError):  # The dead letter then tells its readers.
             self._store_end(record, "FAILED", room_s=0)
-        thread.finish(record.to_result(self.backend.alias), error)
-        job.reject(describe(error))
+        try:
+            job.reject(describe(error))  # First, or the signal's receivers would read a redrive.
+        finally:
+            thread.finish(record.to_result(self.backend.alias), error)
 
     def _store_start(self, job: Job, record: Record) -> None:
         record.status = "RUNNING"

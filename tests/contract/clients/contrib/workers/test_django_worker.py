@@ -147,6 +147,7 @@ def test_a_redriven_task_keeps_its_history_and_gets_its_retries_again(project):
         work()
         started_at = latest(result).started_at
         queue.redrive()
+        assert (latest(result).status, result.finished_at, result.attempts) == ("READY", None, 3)
         work()
         assert (latest(result).status, result.attempts, len(result.errors)) == ("FAILED", 6, 6)
         open("partner-is-up", "w").close()
