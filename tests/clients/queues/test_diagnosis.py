@@ -36,6 +36,10 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("blocked group", "warn", WAITING | OLD | {"held": 8, "delayed": 1, "behind_delay": 8}),
         ("group backlog", "warn", BUSY | OLD | {"held": 9, "delayed": 1}),
         ("backlog", "warn", WAITING | OLD),
+        ("rate limit", "neutral", WAITING | {"ready": 9, "max_rate": "1/s"}),
+        ("all busy", "warn", BUSY | OLD | {"max_rate": "20/s"}),
+        ("no workers", "bad", OLD | {"max_rate": "20/s"}),
+        ("healthy", "good", WAITING | {"max_rate": "20/s"}),
         ("failing", "bad", WAITING | {"failing": True, "dead": 3}),
         ("retrying", "neutral", WAITING | {"retrying": 1, "delayed": 1}),
         ("retrying", "warn", WAITING | {"retrying": 90, "delayed": 90}),
@@ -58,6 +62,24 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
 def test_each_state_has_its_name_and_tone(state, tone, fields):
     found = diagnose(replace(EMPTY, **fields))
     assert (found.state, found.tone) == (state, tone)
+
+
+@pytest.mark.parametrize(
+    ("limit", "fields"),
+    [
+        ("max_rate=2/m", WAITING | {"max_rate": "2/m"}),
+        ("max_rate=2/m", WAITING | {"max_rate": "2/m", "held": 5}),
+        ("max_rate=2/m", {"consumers": 1, "max_rate": "2/m"}),
+        ("group_concurrency=1", BUSY | {"held": 9, "max_rate": "2/m"}),
+        ("group_concurrency=3", BUSY | {"held": 9, "group_concurrency": 3}),
+        ("group_concurrency=3", BUSY | {"held": 9, "group_concurrency": 3, "longest_us": MINUTE}),
+    ],
+)
+def test_a_limit_that_keeps_messages_waiting_is_named(limit, fields):
+    found = diagnose(replace(EMPTY, **OLD, **fields))
+    assert limit in found.sentence
+    assert "raise" in found.next_step and "more workers will not help" in found.next_step
+    assert "add workers" not in found.next_step
 
 
 def test_a_full_queue_also_says_why_it_filled():
