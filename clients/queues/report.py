@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
-from ...protocols.queue.messages import Activity, GetActivity
-from ..errors import Busy
+from ...protocols.queue.messages import LAST_POSITION, Activity, GetActivity, Peek
+from ..errors import Busy, Unsupported
 from .diagnosis import Diagnosis, diagnose
 from .queue import AsyncQueue
 from .views import PeekedMessage
@@ -62,8 +64,8 @@ class QueueReport(msgspec.Struct):
 async def read_report(queue: AsyncQueue) -> QueueReport:
     activity: Activity = await queue._request(GetActivity(queue.name), Activity)
     causes = await queue.dead_causes() if activity.stats.dead else {}
-    retried = await failed_messages(queue, 1) if activity.stats.failing else []
-    failure = describe_failure(retried[0]) if retried else next(iter(causes), "")
+    latest = await _last_to_fail(queue) if activity.stats.failing else None
+    failure = describe_failure(latest) if latest else next(iter(causes), "")
     return QueueReport(
         diagnose(activity.stats, activity, failure),
         workers=[
@@ -81,6 +83,13 @@ async def read_report(queue: AsyncQueue) -> QueueReport:
         dead_causes=[DeadCause(*pair) for pair in causes.items()],
         outcomes_unknown=bool(activity.stats.outcomes_unknown),
     )
+
+
+async def _last_to_fail(queue: AsyncQueue) -> PeekedMessage | None:
+    found = await failed_messages(queue, 1)
+    with suppress(Busy, Unsupported):  # A gateway also serves before `coterie upgrade finish`.
+        found += await queue._peeked(Peek(queue.name, dead=True, newest=LAST_POSITION))
+    return max(found, key=lambda one: one.failure.at if one.failure else 0, default=None)
 
 
 async def failed_messages(queue: AsyncQueue, n: int, dead: bool = False) -> list[PeekedMessage]:

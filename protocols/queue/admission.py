@@ -296,7 +296,7 @@ def _check_watched(operation: WatchQueues) -> Failure | None:
 
 
 def _peek(operation: Peek) -> Failure | None:
-    if min(operation.count, operation.delayed, operation.after, operation.id) < 0:
+    if min(operation.count, operation.delayed, operation.after, operation.id, operation.newest) < 0:
         return _COUNT
     return _queue(operation)
 

@@ -94,7 +94,7 @@ def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
         live = _delayed(store, query.delayed)
     elif query.leases:
         live = _leased(store, query.leases)
-    for record in islice(_dead(store, query.after) if query.dead else live, PEEK_SCAN_MAX):
+    for record in islice(_dead(store, query) if query.dead else live, PEEK_SCAN_MAX):
         if len(records) >= count:
             break
         if not store.shared.is_unreadable(record.row):
@@ -105,6 +105,8 @@ def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
         scanned += 1
     if query.soonest:
         return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
+    if query.newest:
+        return records, max(0, min(query.newest, len(store.dead)) - scanned)
     return records, max(0, min(query.delayed, len(store.delayed)) - scanned)
 
 
@@ -159,8 +161,10 @@ def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[
             yield record
 
 
-def _dead(store: MessageStore, after: int) -> Iterator[Record]:
-    return (store.dead[message] for message, _ in store.dead_order.starting_at(after + 1))
+def _dead(store: MessageStore, query: Peek) -> Iterator[Record]:
+    if query.newest:
+        return store.dead.latest_first(skip=max(0, store.dead.count - query.newest))
+    return (store.dead[message] for message, _ in store.dead_order.starting_at(query.after + 1))
 
 
 def _next(store: MessageStore, moment: Moment) -> Iterator[Record]:

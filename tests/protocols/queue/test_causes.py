@@ -11,6 +11,7 @@ from coterie.protocols.common.scopes import scoped
 from coterie.protocols.queue.admission import CHECKS
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
+    LAST_POSITION,
     NACK,
     REJECTED,
     STALE,
@@ -193,11 +194,23 @@ def test_a_page_reads_no_dead_letter_before_its_cursor(partition, monkeypatch):
     assert min(read) == ids[1_501] and len(read) < 30
 
 
+def test_the_newest_dead_letter_is_the_last_to_die_and_not_the_last_put(partition):
+    (first_put,) = partition.lease()
+    ids = bury(partition, ["a"] * 2_000)
+    fail(partition, first_put, "late", REJECTED)
+    listed, position = [], LAST_POSITION
+    while position:
+        page = partition.peek(Peek("q", 300, dead=True, newest=position))
+        listed += [row.id for row in page.messages]
+        position = page.next_delayed
+    assert listed == [first_put.id, *reversed(ids)]
+
+
 def test_cursors_and_selections_are_checked():
     for request in (Peek("q", dead=True, after=1), ResolveByCause("q", ("a",))):
         assert CHECKS[type(request)](request) is None
     bad = Peek("q", after=-1), ResolveByCause("q", ("a" * 256,)), ResolveByCause("q", (), above=-1)
-    assert all(CHECKS[type(request)](request) for request in bad)
+    assert all(CHECKS[type(request)](request) for request in (*bad, Peek("q", newest=-1)))
 
 
 def test_the_estimate_covers_the_memory_of_causes(partition):
