@@ -41,12 +41,10 @@ def put_with_key(queue: Queue, moment: Moment, put: Put) -> Result:
         queue.duplicates += 1
         message = held[0].id
     else:
-        put_back = [store.take_unleased(record) for record in held]
-        if refused := queue.make_room_for(moment, row):
-            for put_one, record in zip(put_back, held, strict=True):
-                put_one(record)
+        if refused := queue.make_room_for(moment, row, held):
             return refused
-        for record in held:
+        for record in held and _held_by(store, put.key):  # Making room may have dropped some.
+            store.take_unleased(record)
             store.forget(record)
         message = moment.number * IDS_PER_OPERATION
         store.own_keys().add(message, put.key)

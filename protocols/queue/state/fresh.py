@@ -80,9 +80,9 @@ class Lane:
 
     def find(self, priority: int, message: int) -> Record | None:
         """Return a message as a record, and leave it here."""
-        if (place := bisect_right(self.batches, message, key=_first) - 1) >= 0:
-            batch, start = self.batches[place], 0 if place else self.taken
-            if start <= message - batch.first < len(batch.rows):
+        if self.batches and message >= self.batches[0].first + self.taken:
+            batch = self.batches[bisect_right(self.batches, message, key=_first) - 1]
+            if message - batch.first < len(batch.rows):
                 return Record(message, batch.rows[message - batch.first], batch.at_us)
         elif (place := bisect_right(self.sealed, message, key=_first) - 1) >= 0:
             return (found := self.sealed[place].around(priority, message)) and found[0]

@@ -264,8 +264,11 @@ class Queue:
         long = settings.max_length and store.pinned + count > settings.max_length
         return not long and not (0 < settings.max_bytes < store.pinned_bytes + total)
 
-    def make_room_for(self, moment: Moment, row: Row) -> Failure | None:
-        """As `_make_room`, for a put of one row."""
+    def make_room_for(self, moment: Moment, row: Row, replaced: Sequence[Record]) -> Failure | None:
+        """As `_make_room`, for a put of one row. It needs none if it fits in place of others."""
+        growth = size(row) - sum([size(record.row) for record in replaced])
+        if self.has_room(1 - len(replaced), growth):
+            return None
         self._drops_left = STEP
         return self._make_room(moment, 1, size(row))
 

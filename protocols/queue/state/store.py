@@ -18,7 +18,7 @@ Most queues never need most containers, which take 8 KiB even when empty. So a s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import cast
 
 from msgspec.structs import replace
@@ -304,13 +304,12 @@ class MessageStore:
         """The record of a ready or delayed message."""
         return self.waiting.get(message) or self.delayed.get(message)
 
-    def take_unleased(self, record: Record) -> Callable[[Record], None]:
-        """Take a ready or delayed record, and return the method that would put it back."""
+    def take_unleased(self, record: Record) -> None:
+        """Take a ready or delayed record."""
         if record.id in self.delayed:
             self.take_delayed(record)
-            return self.put_delayed
-        self.take_waiting(record)
-        return self.put_waiting
+        else:
+            self.take_waiting(record)
 
     def put_waiting(self, record: Record) -> None:
         if self.waiting is UNUSED.records:

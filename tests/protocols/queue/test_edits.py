@@ -171,6 +171,13 @@ def test_any_message_of_a_backlog_can_be_found_cancelled_or_moved(partition, see
     assert len(drain(partition)) == len(moved)
 
 
+def test_the_sealed_part_of_a_put_can_be_found(partition):
+    ids = partition.put(*[b"body"] * 10).ids
+    partition.apply(partition.sealing(block_bytes=1, file_bytes=50))
+    assert partition.queue().store.usage.sealed and partition.queue().store.usage.resident
+    assert [find(partition, id=message).id for message in ids] == list(ids)
+
+
 def test_a_message_whose_body_is_unreadable_can_be_cancelled(partition):
     ids = partition.put(b"a", b"b", b"c").ids
     partition.apply(partition.sealing())
