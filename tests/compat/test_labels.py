@@ -42,6 +42,8 @@ LABELS = {
         GetActivity Activity ReportBusy EndDelays
         StoredRange RecordLeases RecordedLeases WatchQueues Offers Offered DropDeadLetters
         FindMessages FoundMessages ResolveByCause DeclareSettings ConfigureSettings
+        CancelMessages RescheduleMessages PutSchedule Scheduled DeleteSchedule ListSchedules
+        ScheduleList RunSchedule
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

@@ -36,14 +36,14 @@ LIMITS = {
     "CLAIMS_PER_OWNER_MAX": 2, "PRIMITIVES_MAX": 7, "PRIMITIVES_PER_SESSION_MAX": 4,
     "WAITS_PER_PRIMITIVE_MAX": 2, "ROWS_PER_SESSION_MAX": 3, "DURABLE_EVENTS_MAX": 1,
     "FENCES_MAX": 2, "QUEUES_MAX": 1, "BYTES_MAX": 500, "SETTINGS_MAX": 2, "USERS_MAX": 2,
-    "RULES_MAX": 2, "NODES_MAX": 3,
+    "RULES_MAX": 2, "NODES_MAX": 3, "SCHEDULES_MAX": 1,
 }  # fmt: skip
 
 NEVER_REFUSED = {
     "lock": {"Abort", "ForceRelease", "Withdraw"},
     "coordination": {"Leave", "NotifyCondition", "ClearEvent", "DeleteFence", "DeleteFences"},
     "_users": {"RemoveUser"},
-    "queue": {"RecordLeases"},
+    "queue": {"RecordLeases", "DeleteSchedule"},
     "mesi": {"DeleteSettings"},
 }
 """These succeed whatever the state. `Withdraw` also reports a deadlock."""
@@ -97,6 +97,11 @@ def some_settings(world):
     return queue.SomeSettings(max_deliveries=pick([None, 1, 2]), max_length=pick([None, 0, 4]))
 
 
+def any_schedule(world):
+    every_us = world.random.choice([SECOND, 2 * SECOND])
+    return queue.ScheduleRow(any_name(world), queue.Row(b"x"), every_us=every_us)
+
+
 def any_user(world):
     pick = world.random.choice
     return User(pick("abc"), any_rules(world), False, pick(["", "key"]), pick([b"", b"token"]))
@@ -124,6 +129,7 @@ FIELDS = {
     (queue.ConfigureSettings, "settings"): some_settings, "reset": one_of((), ("max_length",)),
     "declaration": lambda world: queue.Declaration(some_settings(world), some_settings(world)),
     (queue.Put, "expects"): one_of(0, 0, 0, 0, 2),
+    (queue.Put, "key"): one_of("", "", "a"), "schedule": any_schedule,
     (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),
     (queue.ResolveByCause, "causes"): one_of((), ("rejected",), ("refused", "lease expired")),
     (queue.Put, "rows"): several(any_row, 4),
@@ -150,6 +156,8 @@ class World(ControlGroup):
         """Return an operation that the plugin would propose."""
         while True:
             operation = kind(*[self.argument(kind, field) for field in fields_of(kind)])
+            if kind is queue.Put and operation.key:
+                return replace(operation, rows=operation.rows[:1])
             check = getattr(self.plugin, "checks", {}).get(kind)
             if check is None or check(operation) is None:
                 return operation

@@ -23,15 +23,16 @@ from coterie.protocols.mesi.messages import INVALID, MODIFIED, LineRequests, Set
 from coterie.protocols.plugin import FOREVER, Failure
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
+    CancelMessages,
     Configure,
     DeleteQueue,
     Discard,
     DropDeadLetters,
-    EndDelays,
     Expire,
     Purge,
     Recall,
     Redrive,
+    RescheduleMessages,
 )
 from coterie.protocols.queue.state import states as message_states
 from coterie.protocols.raft.consensus.state import progress
@@ -193,7 +194,10 @@ def walk_message(rng):
     }
     last_events = {
         "overflow": overflow,
-        "end delay": lambda: partition.apply(EndDelays("q", (message,))),
+        "cancel": lambda: partition.apply(CancelMessages("q", (message,))),
+        "reschedule": lambda: partition.apply(
+            RescheduleMessages("q", (message,), delay_us=rng.choice([0, SECOND]))
+        ),
         "discard": lambda: partition.apply(Discard("q", (message,))),
         "purge": lambda: partition.apply(Purge("q", dead=rng.random() < 0.5)),
         "delete": lambda: partition.apply(DeleteQueue("q")),

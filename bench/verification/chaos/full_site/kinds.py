@@ -33,6 +33,8 @@ LEASES_AT_ONCE = 1_000
 WITHHELD_S = 3.0
 """A queue that gives no ready message for this long counts as having refused."""
 
+EDITED_MESSAGES, EDITED_BYTES = 2_000, 1_000
+
 EVICTING_BATCHES = 200
 """Of 400 items each, which stays below the 100,000 at which such a table forgets some."""
 
@@ -202,6 +204,30 @@ async def _put_delayed(lot: Lot, name: str) -> None:
     await _long_queue(lot).put_many([bytes(200)] * PER_ITEM, delay=7 * 86_400)
 
 
+async def _put_with_key(lot: Lot, name: str) -> None:
+    await _long_queue(lot).put(b"job", key=name, group=name, delay=7 * 86_400)
+
+
+def _edits(operation: type, edit: Callable[[AsyncQueue, list[str]], Awaitable[object]]) -> Kind:
+    """Changes every other message of the last batch, whose bodies have gone to disk since."""
+
+    async def add(lot: Lot, name: str) -> list[str]:
+        if lot.items:
+            await edit(_long_queue(lot), next(reversed(lot.items.values()))[::2])
+        return await _long_queue(lot).put_many([bytes(EDITED_BYTES)] * EDITED_MESSAGES)
+
+    kind = _messages(add, per_item=EDITED_MESSAGES // 2, batch=1)
+    return kind._replace(operations=[operation, queue.Put])
+
+
+async def _schedule(lot: Lot, name: str) -> None:
+    await _long_queue(lot).schedule(name, bytes(4_000), every=7 * 86_400)
+
+
+async def _has_schedules(lot: Lot, name: str) -> bool:
+    return bool((await _long_queue(lot).stats())["schedules"] >= len(lot.items))
+
+
 async def _lease(lot: Lot, name: str) -> object:
     """Builds up a backlog, so that there is more to lease once puts are refused."""
     jobs = _long_queue(lot, visibility=LONGEST_LEASE_S)
@@ -311,6 +337,14 @@ KINDS = {
     "declared-queues": _queues(queue.DeclareSettings, max_deliveries=3),
     "grouped-jobs": _messages(_put_in_group, per_item=1, batch=500),
     "delayed-jobs": _messages(_put_delayed, per_item=PER_ITEM, batch=10),
+    "keyed-jobs": _messages(_put_with_key, per_item=1, batch=500),
+    "cancelled-jobs": _edits(queue.CancelMessages, lambda jobs, ids: jobs.cancel(ids)),
+    "moved-jobs": _edits(
+        queue.RescheduleMessages, lambda jobs, ids: jobs.reschedule(ids, delay=7 * 86_400)
+    ),
+    "schedules": _messages(_schedule, per_item=0, batch=100)._replace(
+        operations=[queue.PutSchedule], has=_has_schedules
+    ),
     "leases": _messages(_lease, per_item=1, batch=1)._replace(has=_has_leases),
     "subscriptions": Kind(
         [UpdateFeed],
