@@ -161,7 +161,7 @@ class QueueClientPlugin(ClientPlugin):
         if type(request) is PutRequest and request.rows:
             if not queue.is_declared_with(request.defaults):
                 return None
-            return request.operation_for(request.rows)
+            return request.operation_for(queue, request.rows)
         if type(request) is Receiver and queue.is_declared_with(request.defaults):
             return self._takes.prepare(request, queue)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:

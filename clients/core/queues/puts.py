@@ -226,7 +226,7 @@ class Puts:
             put.sent = True
             queue.put_bytes += put.size
         self._in_flight += not batch[0].atomic
-        operation = batch[0].operation_for(rows)
+        operation = batch[0].operation_for(queue, rows)
         self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
 
     def _on_response(self, batch: list[PutRequest], call: Call) -> None:

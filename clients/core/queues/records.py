@@ -218,9 +218,8 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     message_key: str = ""
     replaces: bool = False
 
-    def operation_for(self, rows: tuple[Row, ...]) -> Put:
+    def operation_for(self, queue: QueueState, rows: tuple[Row, ...]) -> Put:
         """The operation for its own rows, or for those of a batch that it begins."""
-        queue = self.queue
         return Put(queue.name, rows, self.atomic, queue.expects, self.message_key, self.replaces)
 
 
