@@ -5,6 +5,8 @@ Every error response has the body {"error", "message"}, where "error" is the Pyt
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from ...clients.errors import (
@@ -67,6 +69,17 @@ class HttpError(Exception):
         self.status = status
         self.headers = headers or ({"Retry-After": RETRY_AFTER_S} if status in (429, 503) else {})
         self.body = {"error": error, "message": message, **more}
+
+
+@contextmanager
+def as_bad_request() -> Iterator[None]:
+    """Refuse a request for which the client library raises ValueError."""
+    try:
+        yield
+    except CoterieError:  # Some are a ValueError too, and have their own status.
+        raise
+    except ValueError as error:
+        raise HttpError(400, "BadRequest", str(error)) from None
 
 
 def to_http_error(error: CoterieError) -> HttpError:

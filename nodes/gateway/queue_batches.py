@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import msgspec
 
-from ...clients.queues.requests import check_deliverable, make_row
+from ...clients.errors import Unsupported
+from ...clients.queues.requests import IfExists, check_deliverable, make_row
+from ...protocols import features
 from ...protocols.queue.messages import (
     ACK,
     EXTEND,
     NACK,
     REJECTED,
+    RELEASE,
     STALE,
     Row,
     Settle,
@@ -26,32 +30,44 @@ from .idempotency import IdempotencyCache
 from .queues import (
     DAYS_S,
     MANY_MAX,
+    ONE_PER_KEY,
     ExtendBody,
     NackBody,
     Put,
     RejectBody,
     Seconds,
     TokenBody,
+    message_key,
     put_rows,
 )
 from .routing import Request, Response, route
 
 MessageId = Annotated[str, msgspec.Meta(pattern="^[1-9][0-9]{0,17}$")]
 Label = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+Ttl = Annotated[float, msgspec.Meta(gt=0, le=DAYS_S)]
+Priority = Annotated[int, msgspec.Meta(ge=-128, le=127)]
+
+NO_DELAYED_RELEASE = (
+    f"a release with a delay needs cluster version {features.DELAYED_RELEASE}. Upgrade every node,"
+    " and run 'coterie upgrade finish'"
+)
 
 
 class NewMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     """It has either `body` or `body_base64`. `delay` and `ttl` are seconds from the put. Messages
-    with the same `dedup_id` are stored once in five minutes."""
+    with the same `dedup_id` are stored once in five minutes. A message with a `key` must be the
+    only one in its request."""
 
     body: str | None = None
     body_base64: bytes | None = None
     headers: dict[str, str] | None = None
     delay: Seconds = 0.0
-    ttl: Annotated[float, msgspec.Meta(gt=0, le=DAYS_S)] | None = None
-    priority: Annotated[int, msgspec.Meta(ge=-128, le=127)] = 0
+    ttl: Ttl | None = None
+    priority: Priority = 0
     group: Label | None = None
     dedup_id: Label | None = None
+    key: Label | None = None
+    if_exists: IfExists = "keep"
 
 
 class PutBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -66,6 +82,12 @@ class Receipt(TokenBody):
 
 class Nack(NackBody, kw_only=True):
     id: MessageId
+
+
+class Release(Receipt):
+    """Returns a message without counting its delivery. It is due again in `delay` seconds."""
+
+    delay: Seconds = 0.0
 
 
 class Extend(ExtendBody):
@@ -83,6 +105,7 @@ class SettleBody(msgspec.Struct, forbid_unknown_fields=True):
     nack: Annotated[list[Nack], MANY] = []
     extend: Annotated[list[Extend], MANY] = []
     reject: Annotated[list[Reject], MANY] = []
+    release: Annotated[list[Release], MANY] = []
 
 
 class MessagesSettled(msgspec.Struct):
@@ -97,18 +120,31 @@ class QueueBatchRoutes:
         self._cluster = cluster
         self._idempotency = idempotency
 
-    @route("POST /api/queue/put", Put, NAME, body=PutBody, is_batch=True)
+    @route("POST /api/queue/put", Put, NAME, body=PutBody, errors=[409], is_batch=True)
     async def put(self, request: Request) -> Response:
         """Enqueue all of the messages or none."""
         queue = self._cluster.queue(name_in_query(request))
-        rows = convert_rows("messages[{}]", request.json(PutBody).messages, _row)
-        return Response(await put_rows(queue, request, rows))
+        messages = request.json(PutBody).messages
+        rows = convert_rows("messages[{}]", messages, partial(_row, is_alone=len(messages) == 1))
+        first = messages[0] if messages else NewMessage()
+        return Response(await put_rows(queue, request, rows, first.key or "", first.if_exists))
 
-    @route("POST /api/queue/settle", MessagesSettled, NAME, body=SettleBody, is_batch=True)
+    @route(
+        "POST /api/queue/settle",
+        MessagesSettled,
+        NAME,
+        body=SettleBody,
+        errors=[409],
+        is_batch=True,
+    )
     async def settle(self, request: Request) -> Response:
-        """Acknowledge, return, extend or reject many messages."""
+        """Acknowledge, return, extend, reject or release many messages."""
         queue = self._cluster.queue(name_in_query(request), request)
-        rows = _settlements(request.json(SettleBody, mend=True))
+        body = request.json(SettleBody, mend=True)
+        rows = _settlements(body)
+        is_delayed = any(one.delay for one in body.release)
+        if is_delayed and not self._cluster.supports(features.DELAYED_RELEASE):
+            raise Unsupported(NO_DELAYED_RELEASE)  # The partition would ignore the delay.
 
         async def settle() -> Response:
             result = gone = Settled((STALE,) * len(rows))
@@ -123,7 +159,9 @@ class QueueBatchRoutes:
         return await self._idempotency.once_shielded(request, settle)
 
 
-def _row(new: NewMessage) -> Row:
+def _row(new: NewMessage, is_alone: bool) -> Row:
+    if message_key(new.key, new.if_exists) and not is_alone:
+        raise ValueError(ONE_PER_KEY)
     body = text_or_binary("body", new.body, new.body_base64)
     row = make_row(body, new.delay, new.ttl, new.priority, new.dedup_id, new.group, new.headers)
     check_deliverable(row)
@@ -136,8 +174,10 @@ def _settlements(body: SettleBody) -> tuple[Settlement, ...]:
         *[Settlement(int(m.id), m.token, NACK, round(m.delay * 1e6), m.reason) for m in body.nack],
         *[Settlement(int(m.id), m.token, EXTEND, round(m.seconds * 1e6)) for m in body.extend],
         *[Settlement(int(m.id), m.token, REJECTED, 0, m.reason) for m in body.reject],
+        *[Settlement(int(m.id), m.token, RELEASE, round(m.delay * 1e6)) for m in body.release],
     )
     if len(rows) > MANY_MAX:
-        text = f"ack, nack, extend and reject hold over {MANY_MAX} messages; split the request"
+        lists = "ack, nack, extend, reject and release"
+        text = f"{lists} hold over {MANY_MAX} messages; split the request"
         raise HttpError(400, "BadRequest", text)
     return rows

@@ -6,9 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...clients.queues.queue import AsyncQueue
-from ...clients.queues.requests import settings_of
-from ...protocols.queue.messages import Configure, Declared
-from ...protocols.queue.settings import values_of, with_values
+from ...clients.queues.requests import field_of, settings_of
+from ...protocols.queue.messages import Configure, Declared, QueueSettings
+from ...protocols.queue.settings import all_values, values_of, with_values
+
+
+def can_replace(keywords: Mapping[str, Any]) -> bool:
+    """Whether cluster version 9 has all of these settings."""
+    return all(field_of(name) in all_values(QueueSettings(), 0) for name in keywords)
 
 
 async def replace_settings(queue: AsyncQueue, keywords: Mapping[str, Any]) -> None:

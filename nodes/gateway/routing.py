@@ -32,6 +32,9 @@ BINARY_BYTES_MAX = 1024 * 1024
 BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
 """It holds the largest message or value in base64."""
 
+_OTHER_VERBS = {"release": "settle", "find": "messages", "delayed": "messages", "peek": "messages"}
+"""The routes under /api/ for the Python methods that have none of their own name."""
+
 
 class Response(msgspec.Struct, frozen=True):
     """`content` is encoded as JSON unless it is bytes. `confirm` is called with whether the
@@ -234,6 +237,11 @@ class Router:
         named = {one.path: None for one in self._routes if one.path.startswith(f"/{resource}/{{")}
         if not named:
             return "GET /openapi.json lists the routes"
+        verb = path.rpartition("/")[2]
+        meant = f"/api/{resource}/{_OTHER_VERBS.get(verb, verb)}"
+        for one in self._routes:
+            if one.path == meant:
+                named = {f"{one.method} {meant}?name=NAME": None}
         return f"use {', '.join(named)}, and write a slash within a name as %2F"
 
 

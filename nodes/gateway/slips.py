@@ -10,7 +10,7 @@ from .errors import HttpError
 from .routing import Request, Route
 
 _KEY = re.compile(r"[ -~]{1,255}")
-_UNSET = ("undefined", "null", "None", "nil")
+UNSET = ("undefined", "null", "None", "nil")
 """What programs print for a variable without a value."""
 
 _GUARDS = {
@@ -68,7 +68,7 @@ def _check_key(key: str) -> None:
     """A placeholder would make different requests count as repeats, which then share a lock."""
     if not _KEY.fullmatch(key) or key.isspace():
         raise _refusal("Idempotency-Key must be 1 to 255 printable ASCII characters")
-    if key in _UNSET or parsing.has_placeholder(key):
+    if key in UNSET or parsing.has_placeholder(key):
         raise _refusal(f"the Idempotency-Key {key!r} is a placeholder; give a random UUID")
 
 

@@ -31,10 +31,26 @@ def use_every_resource(url, name):
     send("POST", f"/topic/{name}", b"news")
 
 
+NEW_REQUESTS = [
+    ("POST", "/api/queue/configure?name=before", {"reset": ["max_deliveries"]}),
+    ("POST", "/api/queue/configure?name=before", {"max_rate": "20/s"}),
+    ("POST", "/api/queue/configure?name=before", {"group_concurrency": 2}),
+    ("POST", "/queue/before?key=k", b"job"),
+    ("POST", "/api/queue/put?name=before", {"messages": [{"body": "job", "key": "k"}]}),
+    ("POST", "/api/queue/settle?name=before", {"release": [{"id": "1", "token": 1, "delay": 1}]}),
+    ("GET", "/api/queue/messages?name=before&id=1", None),
+    ("GET", "/api/queue/messages?name=before&key=k", None),
+    ("POST", "/api/queue/reschedule?name=before&key=k&delay=1", None),
+    ("POST", "/api/queue/cancel?name=before&key=k", None),
+    ("POST", "/api/queue/schedule?name=before&schedule=s", {"body": "job", "every": 600}),
+    ("GET", "/api/queue/schedules?name=before", None),
+    ("POST", "/api/queue/unschedule?name=before&schedule=s", None),
+]
+
+
 def test_callers_and_their_locks_outlast_the_upgrade(old_source, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         url = f"http://127.0.0.1:{nodes.http_ports[0]}"
-        reset = "/api/queue/configure?name=before", {"reset": ["max_deliveries"]}
         nodes.start(0, Installation(tmp_path / "old", old_source))
         until(nodes.are_healthy, "the old node", 60)
         use_every_resource(url, "before")
@@ -43,12 +59,15 @@ def test_callers_and_their_locks_outlast_the_upgrade(old_source, tmp_path):
         nodes.start(0, Installation(tmp_path / "new", plugins=old_source))
         until(nodes.are_healthy, "the new node", 60)
         use_every_resource(url, "during")
-        refused = http_request(url, "POST", *reset)
-        assert (refused.status, refused.error) == (409, "Unsupported")
-        assert "coterie upgrade finish" in refused.json["message"]
+        for request in NEW_REQUESTS:
+            for headers in ({}, {"Idempotency-Key": "once"}):
+                refused = http_request(url, *request, headers=headers)
+                assert (refused.status, refused.error) == (409, "Unsupported"), request
+                assert "coterie upgrade finish" in refused.json["message"]
 
         nodes.finish_upgrade()
         use_every_resource(url, "after")
-        assert http_request(url, "POST", *reset).status == 200
+        for request in NEW_REQUESTS:
+            assert http_request(url, *request).status == 200, request
         assert take(url, "held", session=held["session"], timeout=0).error == "Timeout"
         assert release(url, "held", held["session"], held["token"]).status == 200

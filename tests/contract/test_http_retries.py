@@ -188,6 +188,24 @@ def discard(site, user, name):
     return Case(path + message.id, None, (f"{path}1",))
 
 
+def add_reminders(queue):
+    for key in ("k", "k2"):
+        queue.put(b"", key=key, delay=999, if_exists="replace")
+
+
+def schedule_case(verb, body=None, other_body=None):
+    def case(site, user, name):
+        queue, path = site.client.queue(name), f"/api/queue/{verb}?name={name}&schedule=s"
+
+        def prepare():
+            for schedule in ("s", "s2"):
+                queue.schedule(schedule, b"old", every=999)
+
+        return Case(path, body, (f"{path}2",), other_body, prepare, queue.schedules)
+
+    return case
+
+
 def publish(site, user, name):
     subscription, seen = site.client.topic(name).subscribe(), []
 
@@ -261,6 +279,19 @@ CASES = {
     "POST /api/queue/purge": of(queue_case, "/api/queue/purge?name={}", queries=["&dead=true"]),
     "POST /api/queue/redrive": of(queue_case, "/api/queue/redrive?name={}"),
     "POST /api/queue/discard": discard,
+    "POST /api/queue/cancel": of(
+        queue_case, "/api/queue/cancel?name={}&key=k", queries=["2"], prepare=add_reminders
+    ),
+    "POST /api/queue/reschedule": of(
+        queue_case,
+        "/api/queue/reschedule?name={}&delay=0&key=k",
+        queries=["2"],
+        prepare=add_reminders,
+    ),
+    "POST /api/queue/schedule": schedule_case(
+        "schedule", {"body": "new", "every": 888}, {"body": "newer", "every": 888}
+    ),
+    "POST /api/queue/unschedule": schedule_case("unschedule"),
     "DELETE /api/queue": of(queue_case, "/api/queue?name={}"),
     "PUT /cache/{name}/{key}": of(
         cache_case, "/cache/{}/new", VALUE.encode(), b"y", ["?ttl=60"], full=True

@@ -58,7 +58,7 @@ def test_a_body_is_required_if_it_has_a_required_field(operations):
     }
     assert {route.split()[1] for route, body in bodies.items() if not body["required"]} == {
         "/session", "/transaction", "/lock/{name}", "/queue/{name}/receive", "/api/queue/settle",
-        "/api/queue/configure", "/plugin/{name}/{message}",
+        "/api/queue/configure", "/api/queue/schedule", "/plugin/{name}/{message}",
     }  # fmt: skip
 
 

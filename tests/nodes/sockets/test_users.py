@@ -19,10 +19,18 @@ pytestmark = pytest.mark.slow
 BODIES = {
     "/api/queue/put": {"messages": [{"body": "a"}]},
     "/api/queue/settle": {"ack": [{"id": "1", "token": 1}]},
+    "/api/queue/schedule": {"body": "a", "every": 60},
     "/api/cache/get": {"keys": ["a"]},
     "/api/cache/set": {"entries": [{"key": "a", "value": "1"}]},
     "/api/cache/delete": {"keys": ["a"]},
     "/api/cache/incr": {"key": "a"},
+}
+QUERIES = {
+    "/api/queue/discard": "&id=1",
+    "/api/queue/cancel": "&id=1",
+    "/api/queue/reschedule": "&id=1&delay=0",
+    "/api/queue/schedule": "&schedule=1",
+    "/api/queue/unschedule": "&schedule=1",
 }
 
 
@@ -42,7 +50,7 @@ def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
             body = {"token": 1, "seconds": 5} if path.endswith("extend") else body
             path += f"?session={session}&token=1" * ((route.method, path) == ("DELETE", "/lock/1"))
             path += "?name=1" * path.startswith("/api/") + "&key=1" * path.endswith("/line")
-            path += "&id=1" * path.startswith("/api/queue/discard")
+            path += QUERIES.get(route.path, "")
             reply = user.http(route.method, path, body)
             assert reply.status == 403 and b"needs the rule" in reply.body, (route.path, reply)
 

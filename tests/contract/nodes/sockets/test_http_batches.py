@@ -59,7 +59,7 @@ def test_a_configured_setting_is_reset(api, client, name):
 def test_a_queue_is_configured_and_deleted(api, client, name):
     settings = {
         "visibility": 7, "max_deliveries": 2, "max_length": 1, "max_bytes": 99,
-        "on_full": "block", "dead_retention": 60,
+        "on_full": "block", "dead_retention": 60, "group_concurrency": 2, "max_rate": "9/s",
     }  # fmt: skip
     assert api("queue/configure", settings).json["settings"] == settings
     cleared = {"max_bytes": None, "dead_retention": None}

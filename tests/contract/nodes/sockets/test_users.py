@@ -68,6 +68,25 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
         assert client.queue("no").get(timeout=30).body == b"b"
 
 
+def test_a_reader_finds_and_lists_jobs_but_changes_none(cluster):
+    reader, writer = (User(cluster, f"queue:reminders:{right}") for right in ("read", "write"))
+    changes = [
+        ("/queue/reminders?key=k&if_exists=replace&delay=600", b"job"),
+        ("/api/queue/schedule?name=reminders&schedule=s", {"body": "job", "every": 600}),
+        ("/api/queue/configure?name=reminders", {"max_rate": "1/s"}),
+        ("/api/queue/reschedule?name=reminders&key=k&delay=900", None),
+        ("/api/queue/cancel?name=reminders&key=k", None),
+        ("/api/queue/unschedule?name=reminders&schedule=s", None),
+    ]
+    assert [writer.http("POST", *change).status for change in changes[:2]] == [200, 200]
+    assert {reader.http("POST", *change).status for change in changes} == {403}
+    assert run(cluster, "queue", "cancel", "reminders", "--key=k", key=reader.key).exit_code == 77
+    for listing in ("messages?key=k&", "messages?delayed=true&", "schedules?"):
+        (found,) = reader.http("GET", f"/api/queue/{listing}name=reminders").json["items"]
+        assert found["body"] == "job"
+    assert {writer.http("POST", *change).status for change in changes} == {200}
+
+
 def test_a_token_for_metrics_reads_no_message_value_or_lock(cluster):
     prometheus, narrow = User(cluster, "metrics:*:read"), User(cluster, "metrics:shop.*:read")
 
@@ -86,6 +105,9 @@ def test_a_token_for_metrics_reads_no_message_value_or_lock(cluster):
         assert b"s3cret" not in shown
         for path in (
             "/api/queue/messages?name=measured",
+            "/api/queue/messages?name=measured&key=k",
+            "/api/queue/messages?name=measured&delayed=true",
+            "/api/queue/schedules?name=measured",
             "/api/queue/why?name=measured",
             "/api/cache/line?name=measured&key=k&value=true",
             "/cache/measured/k",
