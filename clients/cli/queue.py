@@ -10,20 +10,15 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
 from ..config import parsing
-from ..errors import Empty, Full, Unavailable
 from .common import (
     Failed,
-    NoQuorum,
-    NotInTime,
     WrongUsage,
-    bytes_field,
     connected,
     echo_bytes,
     echo_json,
@@ -33,51 +28,25 @@ from .common import (
     table,
     timeout_option,
 )
+from .jobs import JOB_COMMANDS
 from .lines import input_lines
 from .lost import lost
+from .queue_common import (
+    echo_messages,
+    echo_values,
+    existing,
+    message_options,
+    no_queue,
+    opened,
+    to_json,
+)
 from .values import Count, Limit, Seconds
 
 if TYPE_CHECKING:
-    from ..queues.message import Message
-    from ..queues.queue import Queue
-    from ..queues.views import PeekedMessage
     from ..sync import Client
 
 BATCH = 256
 FAILURES_SHOWN = 5
-PREVIEW_CHARS = 60
-"""Characters of a body in a table."""
-
-
-@contextmanager
-def opened(name: str) -> Iterator[Queue]:
-    """Yield a queue, and map `Full` and `Empty` to exit codes."""
-    with connected() as client:
-        try:
-            yield client.queue(name)
-        except Unavailable:  # it may be an `Empty` too
-            raise
-        except Empty as error:
-            raise NotInTime(str(error)) from error
-        except Full as error:
-            if client._driver.leader is None:
-                raise NoQuorum(
-                    client._driver.disk_full or "no leader was found; try 'coterie status'"
-                ) from error
-            raise NotInTime(str(error)) from error
-
-
-@contextmanager
-def existing(name: str, hint: str = "") -> Iterator[Queue]:
-    """Yield a queue that exists, so that a mistyped name neither creates one nor looks empty."""
-    with opened(name) as found:
-        if found._get_stats() is None:
-            raise _no_queue(name, hint)
-        yield found
-
-
-def _no_queue(name: str, hint: str = "") -> Failed:
-    return Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues{hint}")
 
 
 @click.group()
@@ -88,7 +57,8 @@ def queue() -> None:
     """
 
 
-queue.add_command(lost)
+for command in (lost, *JOB_COMMANDS):
+    queue.add_command(command)
 
 
 @queue.command()
@@ -97,32 +67,24 @@ queue.add_command(lost)
 @click.argument("body", nargs=-1, required=True)
 @click.option("--lines", is_flag=True, help="With a BODY of -, each line is a message.")
 @click.option("--delay", type=Seconds(), default=0.0, metavar="S", help="Deliver after S seconds.")
-@click.option("--ttl", type=Seconds(), metavar="S", help="Drop the message after S seconds.")
-@click.option("--priority", type=int, default=0, help="-128 to 127, higher first.")
-@click.option("--group", help="Deliver this group's messages in order, one at a time.")
+@message_options
 @click.option("--dedup-id", help="Ignore repeats of this id for five minutes.")
+@click.option("--key", help="At most one message waits for this key.")
 @click.option(
-    "--header",
-    "headers",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help="Add a header. May be repeated.",
+    "--if-exists",
+    type=click.Choice(["keep", "replace"]),
+    default="keep",
+    help="What becomes of the message that waits for the key.",
 )
-def put(
-    name: str,
-    body: tuple[str, ...],
-    lines: bool,
-    headers: tuple[str, ...],
-    **options: Any,
-) -> None:
+def put(name: str, body: tuple[str, ...], lines: bool, **options: Any) -> None:
     """Enqueue each BODY in the queue NAME and print the ids.
 
     A BODY of `-` reads standard input. Exits 75 if the queue is full.
     """
-    if options["dedup_id"] and (lines or len(body) > 1):
-        raise click.UsageError("--dedup-id names one message: put each by itself")
+    for flag, label in (("--dedup-id", options["dedup_id"]), ("--key", options["key"])):
+        if label and (lines or len(body) > 1):
+            raise WrongUsage(f"{flag} names one message: put each by itself")
     check_bodies("queue put", body, lines)
-    options["headers"] = dict(_header(text) for text in headers) or None
     bodies = read_bodies(body, lines)
     with opened(name) as found:
         for batch in _batches(bodies):
@@ -154,7 +116,7 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
             left = None if until is None else max(0.0, until - time.monotonic())
             with found.get(timeout=left) as message:
                 if as_json:
-                    echo_json(_to_json(message))
+                    echo_json(to_json(message))
                 else:
                     echo_bytes(message.body, newline=count > 1)
 
@@ -171,8 +133,6 @@ def peek(
     name: str, count: int, dead: bool, retrying: bool, after: str | None, as_json: bool
 ) -> None:
     """Show the next messages of the queue NAME without receiving them."""
-    from .queue_report import failure_cells
-
     if dead and retrying:
         raise WrongUsage("give either --dead or --retrying")
     if after is not None and not dead:
@@ -183,16 +143,9 @@ def peek(
         else:
             seen = found.retrying(count) if retrying else found.peek(count)
     if as_json:
-        echo_json([_to_json(message) for message in seen])
-        return
-    head = ["ID", "DELIVERIES", "AGE", *["REASON"] * dead, "BODY"]
-    if any(message.failure for message in seen):
-        head += ["FAILED", "WORKER"] if dead else ["FAILED", "WORKER", "CAUSE"]
-    rows = [
-        (m.id, str(m.deliveries), _age(m), *[m.reason] * dead, _preview(m.body), *failure_cells(m))
-        for m in seen
-    ]
-    table(tuple(head), [row[: len(head)] for row in rows])
+        echo_json([to_json(message) for message in seen])
+    else:
+        echo_messages(seen, dead=dead, shows_state=retrying)
 
 
 @queue.command()
@@ -216,7 +169,7 @@ def why(name: str, interval: float, as_json: bool) -> None:
 
     with opened(name) as found:
         if (first := found._get_stats()) is None:
-            raise _no_queue(name)
+            raise no_queue(name)
         began = time.monotonic()
         time.sleep(interval)
         last, elapsed_s = found.stats(), time.monotonic() - began
@@ -227,7 +180,7 @@ def why(name: str, interval: float, as_json: bool) -> None:
     counts["failed"] = last["failed"] - first.failed
     rates = {key: max(0, count) / elapsed_s for key, count in counts.items()}
     if as_json:
-        messages = {"retrying": list(map(_to_json, retried)), "dead": list(map(_to_json, dead))}
+        messages = {"retrying": list(map(to_json, retried)), "dead": list(map(to_json, dead))}
         echo_json({**to_builtins(report), "stats": last, "rates": rates, **messages})
         return
     echo_report(report, last, rates)
@@ -247,16 +200,7 @@ def stats(name: str, as_json: bool) -> None:
         echo_json(shown)
         return
     settings, configured = shown.pop("settings"), shown.pop("configured")
-    _echo_values({**shown, **settings, "configured": " ".join(configured) or None})
-
-
-def _echo_values(values: Mapping[str, Any]) -> None:
-    for key, value in values.items():
-        if value is None or isinstance(value, bool):
-            value = "yes" if value else "-" if value is None else "no"
-        if isinstance(value, float):
-            value = f"{value:.3f}".rstrip("0").rstrip(".")
-        click.echo(f"{key:15} {value}")
+    echo_values({**shown, **settings, "configured": " ".join(configured) or None})
 
 
 @queue.command()
@@ -304,6 +248,18 @@ def _count(text: str) -> int:
     help="Limit on how long dead letters are kept.",
 )
 @click.option(
+    "--group-concurrency",
+    type=Count(min=1),
+    metavar="N",
+    help="Jobs of one group that may run at once.",
+)
+@click.option(
+    "--max-rate",
+    type=Limit(str),
+    metavar="RATE",
+    help="Limit on deliveries to all workers, such as 20/s or 100/15m.",
+)
+@click.option(
     "--reset",
     multiple=True,
     metavar="SETTING",
@@ -332,7 +288,7 @@ def configure(
         if given or names or create:
             found.configure(reset=names, **given)
         settings = found.stats()["settings"]
-    (echo_json if as_json else _echo_values)(settings)
+    (echo_json if as_json else echo_values)(settings)
 
 
 @queue.command()
@@ -352,7 +308,7 @@ def delete(name: str) -> None:
     """Delete the queue NAME with all its messages and settings. Exits 1 if it does not exist."""
     with opened(name) as found:
         if not found.delete():
-            raise _no_queue(name)
+            raise no_queue(name)
     click.echo(f"deleted the queue {name!r}")
 
 
@@ -463,34 +419,3 @@ def _batches(bodies: Iterable[bytes | None]) -> Iterator[list[bytes]]:
         size += len(body)
     if batch:
         yield batch
-
-
-def _header(text: str) -> tuple[str, str]:
-    name, equals, value = text.partition("=")
-    if not equals or not name:
-        raise click.UsageError(f"--header must be NAME=VALUE, not {text!r}")
-    return name, value
-
-
-def _to_json(message: Message | PeekedMessage) -> dict[str, Any]:
-    """Convert a message to JSON types."""
-    shown: dict[str, Any] = {"id": message.id, **bytes_field("body", message.body)}
-    shown["headers"] = message.headers
-    shown["deliveries"] = message.deliveries
-    shown["enqueued_at"] = message.enqueued_at
-    for name in ("token", "priority", "group", "reason"):
-        if getattr(message, name, None):
-            shown[name] = getattr(message, name)
-    if failure := getattr(message, "failure", None):
-        shown["failure"] = failure._asdict()
-    return shown
-
-
-def _age(message: PeekedMessage) -> str:
-    return f"{max(0.0, time.time() - message.enqueued_at):.0f} s"
-
-
-def _preview(body: bytes) -> str:
-    text = body.decode(errors="replace")
-    text = "".join(letter if letter.isprintable() else "\N{MIDDLE DOT}" for letter in text)
-    return text if len(text) <= PREVIEW_CHARS else f"{text[: PREVIEW_CHARS - 1]}…"

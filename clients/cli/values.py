@@ -41,7 +41,7 @@ class Limit(click.types.StringParamType):
 
     name = "limit"
 
-    def __init__(self, parse: Callable[[str], float]) -> None:
+    def __init__(self, parse: Callable[[str], object]) -> None:
         self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -1,0 +1,192 @@
+"""The `queue` commands that find, cancel, move and schedule messages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from .common import (
+    Failed,
+    WrongUsage,
+    bytes_field,
+    echo_json,
+    endpoints_option,
+    json_option,
+    read_argument,
+    table,
+)
+from .queue_common import (
+    echo_messages,
+    existing,
+    local_time,
+    message_options,
+    opened,
+    preview,
+    to_json,
+)
+from .values import Count, Seconds
+
+if TYPE_CHECKING:
+    from ..queues.schedules import Schedule
+    from ..queues.views import PeekedMessage
+
+key_option = click.option("--key", help="In place of IDS, the message that waits for this key.")
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("id", required=False)
+@click.option("--key", help="In place of ID, the message that waits for this key.")
+@click.option("--started", is_flag=True, help="With --key, also one whose delivery has begun.")
+@json_option("Print a JSON object.")
+def find(name: str, id: str | None, key: str | None, started: bool, as_json: bool) -> None:
+    """Show the message ID of the queue NAME, in any state. Exits 1 if there is none."""
+    if (id is None) == (key is None):
+        raise WrongUsage("give either the message's ID, or --key")
+    with existing(name) as queue:
+        found = queue.find(id, key=key, started=started)
+    if found is None and key is not None and not started:
+        raise Failed("no message waits for this key; --started also finds one that has begun")
+    if found is None:
+        raise Failed("there is no such message; it may have been acked, cancelled or dropped")
+    if as_json:
+        echo_json(to_json(found))
+    else:
+        echo_messages([found], shows_state=True)
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.option("-n", "--count", type=Count(min=1), default=10, help="Number of messages.")
+@json_option("Print a JSON list.")
+def delayed(name: str, count: int, as_json: bool) -> None:
+    """Show the delayed messages of the queue NAME that are due soonest."""
+    seen: list[PeekedMessage] = []
+    with existing(name) as queue:
+        while len(seen) < count:
+            if not (page := queue.delayed(count - len(seen), after=seen[-1] if seen else None)):
+                break
+            seen += page
+    if as_json:
+        echo_json([to_json(message) for message in seen])
+    else:
+        echo_messages(seen)
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("ids", nargs=-1)
+@key_option
+def cancel(name: str, ids: tuple[str, ...], key: str | None) -> None:
+    """Delete the ready or delayed messages IDS of the queue NAME and print their count.
+
+    If one of them does not wait, it deletes the others and exits 1.
+    """
+    _check_selection(ids, key)
+    with existing(name) as queue:
+        count = queue.cancel(ids or None, key=key)
+    _echo_count(count, ids, "a worker has it, or it is dead or gone")
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("ids", nargs=-1)
+@key_option
+@click.option(
+    "--delay", type=Seconds(), required=True, metavar="S", help="Deliver S seconds from now."
+)
+def reschedule(name: str, ids: tuple[str, ...], key: str | None, delay: float) -> None:
+    """Give the ready or delayed messages IDS of the queue NAME a new delay, and print their count.
+
+    If one of them does not wait, or would expire first, it moves the others and exits 1.
+    """
+    _check_selection(ids, key)
+    with existing(name) as queue:
+        count = queue.reschedule(ids or None, key=key, delay=delay)
+    _echo_count(count, ids, "a worker has it, it is dead or gone, or its ttl would end first")
+
+
+def _check_selection(ids: tuple[str, ...], key: str | None) -> None:
+    if bool(ids) == (key is not None):
+        raise WrongUsage("give either the messages' IDS, or --key")
+
+
+def _echo_count(count: int, ids: tuple[str, ...], causes: str) -> None:
+    """Print the count, and fail if it lacks one of the ids, or else the key's message."""
+    click.echo(str(count))
+    if count < max(1, len(set(ids))):
+        raise Failed(f"a message was not changed: {causes}; see 'coterie queue find'")
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("schedule")
+@click.argument("body")
+@click.option("--cron", metavar="TIMES", help="When it runs, such as '30 2 * * *'.")
+@click.option("--every", type=Seconds(), metavar="S", help="In place of --cron, every S seconds.")
+@click.option("--timezone", metavar="ZONE", help="The time zone of --cron. [default: UTC]")
+@message_options
+@json_option("Print a JSON object.")
+def schedule(name: str, schedule: str, body: str, as_json: bool, **options: Any) -> None:
+    """Have the cluster put BODY in the queue NAME again and again, and print the next run's time.
+
+    It adds or replaces the schedule called SCHEDULE. A BODY of `-` reads standard input.
+    """
+    if (options["cron"] is None) == (options["every"] is None):
+        raise WrongUsage("give either --cron or --every")
+    content = read_argument(body)
+    with opened(name) as queue:
+        stored = queue.schedule(schedule, content, **options)
+    if as_json:
+        echo_json(_schedule_json(stored))
+    else:
+        click.echo(local_time(stored.next_at))
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@json_option("Print a JSON list.")
+def schedules(name: str, as_json: bool) -> None:
+    """List the schedules of the queue NAME with their next runs."""
+    with existing(name) as queue:
+        found = queue.schedules()
+    if as_json:
+        echo_json([_schedule_json(one) for one in found])
+        return
+    rows = [(one.name, _times(one), local_time(one.next_at), preview(one.body)) for one in found]
+    table(("SCHEDULE", "RUNS", "NEXT", "BODY"), rows)
+
+
+@click.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("schedule")
+def unschedule(name: str, schedule: str) -> None:
+    """Delete the schedule SCHEDULE of the queue NAME. Exits 1 if it does not exist.
+
+    The messages that it has put stay.
+    """
+    with existing(name) as queue:
+        if not queue.unschedule(schedule):
+            raise Failed(f"there is no schedule {schedule!r}; 'coterie queue schedules' lists them")
+    click.echo(f"deleted the schedule {schedule!r}")
+
+
+def _times(stored: Schedule) -> str:
+    return f"{stored.cron} ({stored.timezone})" if stored.cron else f"every {stored.every:.12g} s"
+
+
+def _schedule_json(stored: Schedule) -> dict[str, Any]:
+    fields = stored._asdict()
+    body = bytes_field("body", fields.pop("body"))
+    return fields | body
+
+
+JOB_COMMANDS = (find, delayed, cancel, reschedule, schedule, schedules, unschedule)
