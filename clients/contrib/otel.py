@@ -56,7 +56,8 @@ LOCK = {
 TRANSACTION = {**_named("lock lock_all commit abort"), "__exit__": "end", "__aexit__": "end"}
 QUEUE = _named(
     "ack_many join qsize empty full configure pause resume peek dead_letters purge redrive stats "
-    "delete retrying dead_causes discard"
+    "delete retrying dead_causes discard find delayed cancel reschedule schedule schedules "
+    "unschedule"
 )
 CACHE = _named(
     "get get_with_meta get_many set set_many add cas incr touch delete delete_many size clear "
@@ -213,12 +214,20 @@ def _with_context(rows: tuple[Row, ...], span: Span) -> tuple[Row, ...]:
 
 def _send(method: Method) -> Method:
     async def put(
-        self: AsyncQueue, rows: tuple[Row, ...], block: bool, timeout: Any, batch: bool
+        self: AsyncQueue,
+        rows: tuple[Row, ...],
+        block: bool,
+        timeout: Any,
+        atomic: bool,
+        key: str = "",
+        replaces: bool = False,
     ) -> Any:
+        batch = atomic and not key
         with _ending(_messaging_span("send", self.name, SpanKind.PRODUCER)) as span:
             if batch:
                 span.set_attribute("messaging.batch.message_count", len(rows))
-            ids = await method(self, _with_context(rows, span), block, timeout, batch)
+            traced = _with_context(rows, span)
+            ids = await method(self, traced, block, timeout, atomic, key, replaces)
             if not batch:
                 span.set_attribute("messaging.message.id", str(ids[0]))
             return ids

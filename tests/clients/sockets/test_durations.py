@@ -65,7 +65,8 @@ def test_every_duration_may_be_a_timedelta(cluster):
             assert call(t, "lock", f"{name}/a") and call(t, "lock_all", [f"{name}/b"])
 
         queue = call(c, "queue", name)
-        call(queue, "put", b"delayed", ttl=2 * MINUTE)
+        assert call(queue, "reschedule", [call(queue, "put", b"delayed", ttl=2 * MINUTE)]) == 1
+        assert call(queue, "schedule", "tick", b"").every == 60
         queue.put_many([b"a", b"b"], ttl=MINUTE, timeout=MINUTE, delay=timedelta(0))
         call(call(queue, "get"), "release", duration=INSTANT)
         call(call(queue, "get"), "nack")

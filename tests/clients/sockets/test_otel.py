@@ -197,3 +197,14 @@ def test_a_handler_with_a_time_limit_may_have_its_own_block(jobs, spans, caplog)
 def test_calls_about_failures_have_spans(jobs, spans):
     assert (jobs.retrying(), jobs.dead_causes(), jobs.discard([])) == ([], {}, 0)
     assert names(spans) == ["queue.retrying", "queue.dead_causes", "queue.discard"]
+
+
+def test_calls_about_jobs_have_spans(jobs, spans):
+    jobs.put(b"old", key="k")
+    newer = jobs.put(b"new", key="k", if_exists="replace")
+    assert jobs.find(key="k").id == newer and jobs.delayed() == []
+    assert jobs.reschedule(key="k", delay=60) == jobs.cancel(key="k") == 1
+    assert [jobs.schedule("s", b"", every=60)] == jobs.schedules() and jobs.unschedule("s")
+    calls = ["find", "delayed", "reschedule", "cancel", "schedule", "schedules", "unschedule"]
+    assert names(spans)[2:] == [f"queue.{call}" for call in calls]
+    assert spans()[1].attributes["messaging.message.id"] == newer

@@ -1,5 +1,7 @@
 """Finding, changing and scheduling jobs, and the limits on their groups and their rate."""
 
+import asyncio
+import pickle
 import time
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -114,6 +116,39 @@ def test_a_nightly_job_is_listed_with_its_next_run(client, name):
     changed = queue.schedule("nightly", {"report": 1}, cron="0 4 * * *")
     assert f"{datetime.fromtimestamp(changed.next_at, UTC):%T}" == "04:00:00"
     queue.join(5)
+
+
+def test_the_async_client_has_the_same_calls(cluster, name):
+    async def main():
+        async with coterie.AsyncClient(cluster.endpoints) as client:
+            queue = client.queue(name, group_concurrency=2, max_rate="50/s")
+            await queue.put(b"old", key="k")
+            kept = await queue.put_nowait(b"new", key="k", if_exists="replace")
+            await (await queue.get(timeout=5)).release(delay=60)
+            assert await queue.reschedule([kept], delay=90) == 1
+            assert await queue.delayed() == [await queue.find(key="k")]
+            assert await queue.cancel(key="k") == 1
+            assert [await queue.schedule("s", b"", every=60)] == await queue.schedules()
+            assert await queue.unschedule("s")
+            return (await queue.stats())["settings"]
+
+    assert asyncio.run(main()).items() >= {"group_concurrency": 2, "max_rate": "50/s"}.items()
+
+
+def test_a_pickled_queue_keeps_its_limits(client, name):
+    queue = client.queue(name, group_concurrency=2, max_rate="50/s")
+    pickle.loads(pickle.dumps(queue)).put(b"", key="k")  # noqa: S301
+    settings = client.queue(name).stats()["settings"]
+    assert (settings["group_concurrency"], settings["max_rate"]) == (2, "50/s")
+
+
+def test_listed_messages_and_schedules_can_be_pickled(client, name):
+    queue = client.queue(name)
+    found = queue.find(queue.put(b"", key="k", delay=60))
+    schedule = queue.schedule("s", b"", every=60)
+    copy, schedule_copy = pickle.loads(pickle.dumps((found, schedule)))  # noqa: S301
+    assert (copy.state, copy.key, copy.due_at) == ("delayed", "k", found.due_at)
+    assert schedule_copy == schedule
 
 
 @pytest.mark.slow
