@@ -14,6 +14,7 @@ nav:
       - clients.md
       - locks.md
       - queues.md
+      - jobs.md
       - topics.md
       - cache.md
       - pytest.md

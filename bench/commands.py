@@ -11,6 +11,7 @@ from .workloads.crowd import crowd
 from .workloads.failover import failover
 from .workloads.fleet import fleet
 from .workloads.http import http
+from .workloads.jobs import jobs
 from .workloads.lock import lock, transactions
 from .workloads.queue import queue
 from .workloads.recovery import recovery
@@ -37,6 +38,7 @@ class Benchmarks(click.Group):
         failover,
         fleet,
         http,
+        jobs,
         lock,
         queue,
         recovery,

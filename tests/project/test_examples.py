@@ -3,14 +3,9 @@
 import re
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
-
-import coterie
 
 from support.clusters import new_cluster
 from support.processes import clean_environment, ended, until, user_program
@@ -84,31 +79,10 @@ def test_the_lock_guides_leader_resigns_on_sigterm(cluster):
         assert code == 0 and client.election("scheduler").leader() is None, errors
 
 
-def test_the_queue_guides_scheduler_survives_overload_and_skips_a_period_after_a_pause():
-    names, clock, late = {"coterie": coterie}, [1], [0, 600, 2_000, 0]
-    (recipe,) = [block for block in examples("docs/queues.md") if "def every" in block]
-    exec(recipe, names)  # noqa: S102
-    names["time"] = Mock(time=lambda: sum(clock))
-    stop = Mock(is_set=lambda: not late, wait=lambda seconds: clock.append(seconds + late.pop(0)))
-    put = Mock(side_effect=coterie.Busy("overload"))
-    names["every"](3_600, Mock(put=put), stop)
-    assert [call.kwargs["dedup_id"] for call in put.call_args_list] == ["3600", "14400"]
-
-
-@pytest.mark.slow
-def test_the_queue_guides_schedulers_put_one_job_per_period(cluster):
-    names, stop = {"coterie": coterie}, threading.Event()
-    (recipe,) = [block for block in examples("docs/queues.md") if "def every" in block]
-    exec(recipe, names)  # noqa: S102
-    with cluster.client() as client, ThreadPoolExecutor() as pool:
-        ticks = client.queue("ticks")
-        loops = [pool.submit(names["every"], 0.1, ticks, stop) for _ in range(3)]
-        try:
-            assert len({ticks.get(timeout=30).body for _ in range(5)}) == 5
-        finally:
-            stop.set()
-        assert [loop.result() for loop in loops] == [None] * 3
-        assert ticks.stats()["duplicates"]
+def test_the_job_guide_prints_what_its_comments_say(cluster, tmp_path):
+    blocks = examples("docs/jobs.md")
+    promised = re.findall(r"^print\(.*# (.*)$", "".join(blocks), re.MULTILINE)
+    assert promised and run(blocks, cluster, tmp_path).stdout.splitlines() == promised
 
 
 @pytest.mark.slow

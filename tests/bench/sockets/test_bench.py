@@ -163,6 +163,13 @@ def test_a_recovery_is_measured() -> None:
     assert found["one_s"] > 0 and found["all_s"] > 0
 
 
+def test_changing_a_job_and_a_quiet_tenants_wait_are_measured() -> None:
+    found = measured("jobs", "--long", "500", "--short", "20", "--groups", "50", "--samples", "5")
+    assert list(found["calls"]) == ["find", "reschedule", "cancel"]
+    assert all(one["short_ms"] > 0 and one["long_ms"] > 0 for one in found["calls"].values())
+    assert found["quiet_place"] == 51
+
+
 def test_the_recovery_of_a_backlog_is_measured() -> None:
     """With little memory, most of the backlog is in body files."""
     backlog = ("--backlog", "5001", "--body", "2000")
