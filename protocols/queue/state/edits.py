@@ -78,13 +78,12 @@ def reschedule(queue: Queue, moment: Moment, operation: RescheduleMessages) -> i
 def needs_records(store: MessageStore, operation: CancelMessages | RescheduleMessages) -> bool:
     """Whether it may take messages out of their batches, which needs memory."""
     frees = type(operation) is CancelMessages and not store.usage.sealed
-    return not frees and any(store.container_of(message) is None for message in operation.ids)
+    return not frees and any(map(store.find_fresh, operation.ids))
 
 
 def _named(store: MessageStore, operation: CancelMessages | RescheduleMessages) -> Iterator[Record]:
-    if operation.key:
-        yield from _held_by(store, operation.key)
-    for message in dict.fromkeys(operation.ids):
+    held = [record.id for record in _held_by(store, operation.key)] if operation.key else []
+    for message in dict.fromkeys([*held, *operation.ids]):
         if record := store.unleased(message) or store.give_record(message):
             yield record
 

@@ -17,6 +17,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from msgspec.structs import replace
 
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.messages import (
@@ -25,7 +26,9 @@ from coterie.protocols.queue.messages import (
     IDS_PER_OPERATION,
     REJECT,
     STALE,
+    CancelMessages,
     Configure,
+    ConfigureSettings,
     Counted,
     DeleteQueue,
     DropDeadLetters,
@@ -38,12 +41,15 @@ from coterie.protocols.queue.messages import (
     QueueSettings,
     Recall,
     Redrive,
+    RescheduleMessages,
     Row,
     Settle,
     Settlement,
+    SomeSettings,
 )
 from coterie.protocols.queue.state import dedup, snapshot
 from coterie.protocols.queue.state import queue as queue_module
+from coterie.protocols.queue.state.pace import SLACK_US
 
 from support.queue_partition import SECOND, VERBS, Partition
 
@@ -52,11 +58,15 @@ VISIBILITY_US, DEDUP_US, BACKOFF_US = 2 * SECOND, 5 * SECOND, SECOND
 TICK_US = 1 << 14
 CLIENTS = {1: 7, 2: 7, 3: 8}
 """By consumer."""
+KEYS = st.sampled_from(["k", "k", "l"])
 
 
 @dataclasses.dataclass
 class Message:
-    """A message of the naive queue; `place` is ready, delayed, leased or dead."""
+    """A message of the naive queue; `place` is ready, delayed, leased or dead.
+
+    `moved_to` is its position after a delay. If it is `apart`, a delay does not hold up its group.
+    """
 
     id: int
     row: Row
@@ -70,11 +80,13 @@ class Message:
     since: int = 0
     suspect: bool = False
     started_us: int = 0
+    key: str = ""
+    moved_to: int = 0
+    apart: bool = False
 
     @property
-    def rank(self) -> tuple[int, int]:
-        behind = self.suspect and self.deliveries > 1 and self.token
-        return -self.row.priority, self.token if behind else self.id
+    def position(self) -> int:
+        return self.moved_to or self.id
 
 
 def size(row: Row) -> int:
@@ -89,6 +101,10 @@ class NaiveQueue:
         self.messages: list[Message] = []
         self.known: list[tuple[str, int, int]] = []
         self.paused = False
+        self.concurrency = 1
+        self.per_second = 0
+        self.next_lease_us = 0.0
+        self.turns: dict[str, int] = {}
         self.counts = dict.fromkeys(
             ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates"), 0
         )
@@ -103,26 +119,58 @@ class NaiveQueue:
         return next((m for m in self.messages if m.id == message), None)
 
     def move(self, message: Message, place: str, due_us: int = 0) -> None:
+        self.leave_group(message)
         self.moves += 1
         message.place, message.due_us, message.since = place, due_us, self.moves
 
+    def remove(self, message: Message) -> None:
+        self.leave_group(message)
+        self.messages.remove(message)
+
+    def members(self, group: str) -> list[Message]:
+        """Those of a group that wait in it, the first one first."""
+        waiting = [m for m in self.at("ready", "delayed") if m.place == "ready" or not m.apart]
+        found = [m for m in waiting if group and m.row.group == group]
+        return sorted(found, key=lambda m: (m.position, m.id))
+
+    def leave_group(self, message: Message) -> None:
+        if self.members(message.row.group) == [message]:
+            self.turns.pop(message.row.group, None)
+
+    def set_turn(self, group: str, turn: int) -> None:
+        if self.members(group):
+            self.turns[group] = turn
+
+    def free_places(self, group: str) -> int:
+        return self.concurrency - sum(m.row.group == group for m in self.at("leased"))
+
+    def is_open(self, message: Message) -> bool:
+        if not (group := message.row.group):
+            return True
+        members = [m for m in self.members(group) if self.concurrency == 1 or m.place == "ready"]
+        return self.free_places(group) > 0 and members[0] is message
+
+    def rank(self, message: Message) -> int:
+        if not message.suspect:
+            return max(message.position, self.turns.get(message.row.group, 0))
+        return message.token if message.deliveries > 1 and message.token else message.position
+
     def open(self) -> list[Message]:
         """What may be leased, the next one first."""
-        flying = {m.row.group for m in self.at("leased")} - {""}
-        firsts: dict[str, int] = {}
-        for m in self.at("ready", "delayed"):
-            firsts[m.row.group] = min(firsts.get(m.row.group, m.id), m.id)
-        found = [
-            m
-            for m in self.at("ready")
-            if not m.row.group or (m.row.group not in flying and firsts[m.row.group] == m.id)
-        ]
-        return sorted(found, key=lambda m: m.rank)
+        found = filter(self.is_open, self.at("ready"))
+        return sorted(found, key=lambda m: (-m.row.priority, self.rank(m), m.suspect, m.id))
+
+    def further(self) -> int:
+        """How many more of their groups could be leased after the open messages."""
+        groups = [m.row.group for m in self.open() if m.row.group]
+        ready = [m.row.group for m in self.at("ready")]
+        return sum(min(self.free_places(group), ready.count(group)) - 1 for group in groups)
 
     def by_age(self) -> list[Message]:
-        """The same, oldest first. Of the suspects, only the next one counts."""
+        """The open messages, oldest first. Of the suspects, only the next one counts."""
         suspects = [m for m in self.open() if m.suspect]
-        return sorted((m for m in self.open() if m not in suspects[1:]), key=lambda m: m.id)
+        found = (m for m in self.open() if m not in suspects[1:])
+        return sorted(found, key=lambda m: (m.id if m.suspect else self.rank(m), m.id))
 
     def full(self, count: int, total: int, now: list[Message]) -> str:
         given = self.settings
@@ -146,7 +194,7 @@ class NaiveQueue:
             oldest = self.by_age() or sorted(self.at("delayed"), key=lambda m: m.since)
             if not oldest:
                 return False
-            self.messages.remove(oldest[0])
+            self.remove(oldest[0])
             self.counts["dropped"] += 1
             self.drops -= 1
         return why == ""
@@ -187,6 +235,46 @@ class NaiveQueue:
             ids.append(message.id)
         return tuple(ids)
 
+    def held_by(self, key: str) -> list[Message]:
+        """The newest first."""
+        waiting = reversed(self.at("ready", "delayed"))
+        return [m for m in waiting if m.key == key and not m.deliveries and not m.token]
+
+    def put_with_key(self, number: int, time_us: int, put: Put) -> int | None:
+        held, (row,) = self.held_by(put.key), put.rows
+        if held and not put.replaces:
+            self.counts["duplicates"] += 1
+            return held[0].id
+        others = [m for m in self.at("ready", "delayed") if m not in held]
+        self.drops = STEP
+        if self.full(1, size(row), others) and not self.make_room(1, size(row)):
+            return None
+        for message in self.held_by(put.key):
+            self.remove(message)
+        message = Message(number * IDS_PER_OPERATION, row, time_us, key=put.key)
+        if row.delay_us:
+            self.back(message, time_us, row.delay_us)
+        self.messages.append(message)
+        self.counts["put"] += 1
+        return message.id
+
+    def named(self, ids: tuple[int, ...], key: str) -> list[Message]:
+        found = [self.find(message) for message in dict.fromkeys(ids)]
+        return self.held_by(key) if key else [m for m in found if m in self.at("ready", "delayed")]
+
+    def reschedule(self, number: int, time_us: int, operation: RescheduleMessages) -> int:
+        due_us = time_us + operation.delay_us
+        named = self.named(operation.ids, operation.key)
+        moved = [m for m in named if not m.row.ttl_us or m.at_us + m.row.ttl_us > due_us]
+        for place, message in enumerate(moved):
+            if operation.delay_us:
+                message.token, message.begun = 0, False
+                self.back(message, time_us, operation.delay_us)
+            elif message.place == "delayed":
+                self.end_delay(message, time_us, number * IDS_PER_OPERATION + place)
+                message.due_us = time_us
+        return len(moved)
+
     def recall(self, dedup_id: str, time_us: int) -> int:
         for known, message, at_us in reversed(self.known):
             if dedup_id and known == dedup_id:
@@ -200,10 +288,16 @@ class NaiveQueue:
             found = [m for m in self.open() if not (held and m.suspect)]
             if not found or len(self.at("leased")) >= LEASED_MAX:
                 break
+            if self.per_second:
+                if self.next_lease_us > time_us + SLACK_US:
+                    break
+                interval_us = (SECOND + SLACK_US) / self.per_second
+                self.next_lease_us = max(self.next_lease_us, time_us) + interval_us
             message = found[0]
             message.token = number * IDS_PER_OPERATION + len(given)
             message.holder, message.begun = (lease.client, lease.consumer), lease.begun
             self.move(message, "leased", time_us + self.settings.visibility_us)
+            self.set_turn(message.row.group, message.token)
             message.started_us = time_us
             if lease.begun:
                 self.count(message)
@@ -223,8 +317,7 @@ class NaiveQueue:
         verb = next(name for name, code in VERBS.items() if code == settlement.verb)
         leased, argument_us = message.place == "leased", settlement.argument_us
         if verb in ("extend", "begin"):
-            flying = [m for m in self.at("leased") if m.row.group and m is not message]
-            barred = message.row.group in [m.row.group for m in flying]
+            barred = message.row.group and self.free_places(message.row.group) <= 0
             full = len(self.at("leased")) >= LEASED_MAX
             if message.place == "dead" or (not leased and (barred or full)):
                 return STALE
@@ -240,7 +333,7 @@ class NaiveQueue:
         if message.place == "dead" and verb not in ("ack", "reject"):
             return STALE
         if verb == "ack":
-            self.messages.remove(message)
+            self.remove(message)
             self.counts["acked"] += 1
             self.results.append(0)
             return DONE
@@ -249,33 +342,53 @@ class NaiveQueue:
         begun, message.token, message.begun = message.begun, 0, False
         if verb == "release":
             message.deliveries -= begun
-            self.back(message, time_us, 0)
+            self.give_back(message, time_us, argument_us)
         elif verb == "reject" or (leased and begun and self.worn_out(message)):
             self.bury(message)
         else:
             message.suspect = False
-            self.back(message, time_us, argument_us)
+            self.give_back(message, time_us, argument_us)
         return DONE
 
     def worn_out(self, message: Message) -> bool:
         return message.deliveries >= self.settings.max_deliveries
 
+    def give_back(self, message: Message, time_us: int, delay_us: int) -> None:
+        """Without a delay, its group has not had its turn."""
+        self.back(message, time_us, delay_us)
+        if not delay_us:
+            self.set_turn(message.row.group, 0)
+
+    def lets_group_pass(self, message: Message) -> bool:
+        return bool(message.key) or self.concurrency > 1
+
+    def end_delay(self, message: Message, time_us: int, position: int) -> None:
+        group = message.row.group
+        self.back(message, time_us, 0)
+        if not group or message.apart or self.lets_group_pass(message):
+            message.moved_to, message.apart = position, False
+        elif message in self.open():
+            self.set_turn(group, position)
+
     def back(self, message: Message, time_us: int, delay_us: int) -> None:
         if delay_us:
             ends = [message.at_us + message.row.ttl_us] if message.row.ttl_us else []
             self.move(message, "delayed", min([time_us + delay_us, *ends]))
+            if message.row.group and self.lets_group_pass(message):
+                message.moved_to, message.apart = 0, True
         elif message.row.ttl_us and message.at_us + message.row.ttl_us <= time_us:
-            self.messages.remove(message)
+            self.remove(message)
             self.counts["expired"] += 1
         else:
             self.move(message, "ready")
 
     def bury(self, message: Message) -> None:
         self.move(message, "dead")
+        message.key = ""
 
     def drop_dead(self, count: int) -> None:
         for message in sorted(self.at("dead"), key=lambda m: m.since)[:-DEAD_MAX][:count]:
-            self.messages.remove(message)
+            self.remove(message)
             self.counts["dropped"] += 1
 
     def deadline(self, message: Message) -> int:
@@ -285,7 +398,7 @@ class NaiveQueue:
             return message.at_us + message.row.ttl_us
         return 0
 
-    def expire(self, time_us: int, message: int) -> None:
+    def expire(self, time_us: int, message: int, position: int) -> None:
         found = self.find(message)
         assert found is not None
         if found.place == "leased":
@@ -294,15 +407,15 @@ class NaiveQueue:
                 self.bury(found)
             elif found.begun and found.deliveries >= min(2, self.settings.max_deliveries - 1):
                 found.suspect = True
-                self.back(found, time_us, BACKOFF_US if found.deliveries > 1 else 0)
+                self.give_back(found, time_us, BACKOFF_US if found.deliveries > 1 else 0)
             else:
-                self.back(found, time_us, 0)
+                self.give_back(found, time_us, 0)
         elif found.place == "delayed":
             due_us = found.due_us
-            self.back(found, time_us, 0)
+            self.end_delay(found, time_us, position)
             found.due_us = due_us
         else:
-            self.messages.remove(found)
+            self.remove(found)
             self.counts["expired"] += 1
 
 
@@ -365,6 +478,42 @@ class Twins(RuleBasedStateMachine):
             assert result.ids == ids
             assert (result.failure is None) == (len(rows) == len(result.ids))
 
+    @rule(group=st.sampled_from("gh"), count=st.integers(2, 4))
+    def put_in_group(self, group: str, count: int) -> None:
+        self.put([Row(b"a", group=group)] * count, all_or_none=False)
+
+    @rule(row=ROWS, key=KEYS, replaces=st.booleans())
+    def put_with_key(self, row: Row, key: str, replaces: bool) -> None:
+        put = Put("q", (replace(row, dedup_id=""),), key=key, replaces=replaces)
+        result = self.apply(put)
+        message = self.naive.put_with_key(self.number, self.time_us, put)
+        assert message == (None if isinstance(result, Failure) else result.ids[0])
+
+    @precondition(lambda self: self.naive.messages)
+    @rule(data=st.data(), key=st.just("") | KEYS, delay_us=st.sampled_from([None, 0, SECOND]))
+    def edit(self, data: st.DataObject, key: str, delay_us: int | None) -> None:
+        """Without a delay, cancel."""
+        known = st.sampled_from([m.id for m in self.naive.messages] + [1])
+        ids = () if key else tuple(data.draw(st.lists(known, min_size=1, max_size=3)))
+        if delay_us is None:
+            named = self.naive.named(ids, key)
+            assert self.apply(CancelMessages("q", ids, key)).count == len(named)
+            for message in named:
+                self.naive.remove(message)
+        else:
+            operation = RescheduleMessages("q", ids, key, delay_us)
+            count = self.apply(operation).count
+            assert count == self.naive.reschedule(self.number, self.time_us, operation)
+
+    @rule(concurrency=st.integers(1, 3), per_second=st.sampled_from([0, 0, 0, 2, 100]))
+    def limit(self, concurrency: int, per_second: int) -> None:
+        rate = f"{per_second}/s" if per_second else ""
+        limits = SomeSettings(group_concurrency=concurrency, max_rate=rate)
+        self.apply(ConfigureSettings("q", limits))
+        if per_second != self.naive.per_second:
+            self.naive.next_lease_us = 0
+        self.naive.concurrency, self.naive.per_second = concurrency, per_second
+
     @rule(count=st.integers(1, 8), consumer=st.integers(1, 3), begun=st.booleans())
     def lease(self, count: int, consumer: int, begun: bool) -> None:
         lease = Lease("q", CLIENTS[consumer], consumer, count, begun)
@@ -406,8 +555,9 @@ class Twins(RuleBasedStateMachine):
                 assert name == "q" and found is not None and deadline_us <= self.time_us
                 assert self.naive.deadline(found) == deadline_us
             assert self.apply(Expire(rows)).count == len(rows)
-            for _, message, _ in messages:
-                self.naive.expire(self.time_us, message)
+            for position, (_, message, _) in enumerate(rows, self.number * IDS_PER_OPERATION):
+                if message:
+                    self.naive.expire(self.time_us, message, position)
         for message in self.naive.messages:
             deadline_us = self.naive.deadline(message)
             assert not deadline_us or deadline_us > self.time_us - TICK_US, "it was not found"
@@ -423,7 +573,7 @@ class Twins(RuleBasedStateMachine):
         assert self.apply(Recall("q", CLIENTS[consumer], consumer, up_to)).count == len(fetched)
         for message in sorted(fetched, key=lambda m: m.since):
             message.token = 0
-            self.naive.back(message, self.time_us, 0)
+            self.naive.give_back(message, self.time_us, 0)
 
     @rule(given=SETTINGS, paused=st.booleans())
     def configure(self, given: QueueSettings, paused: bool) -> None:
@@ -451,7 +601,7 @@ class Twins(RuleBasedStateMachine):
             return
         gone = self.naive.at("ready", "delayed")
         assert self.apply(Purge("q")) == Counted(len(gone))
-        self.naive.messages = self.naive.at("leased", "dead")
+        self.naive.messages, self.naive.turns = self.naive.at("leased", "dead"), {}
 
     @rule(sure=st.integers(0, 9), if_empty=st.booleans())
     def delete(self, sure: int, if_empty: bool) -> None:
@@ -507,7 +657,15 @@ class Twins(RuleBasedStateMachine):
         for place in ("ready", "delayed", "leased", "dead"):
             assert getattr(found, place) == len(naive.at(place)), place
         assert {name: getattr(found, name) for name in naive.counts} == naive.counts
-        assert found.ready - found.held == len(naive.open())
+        # The rest of a suspect's group counts only beside other messages that have a record.
+        counted = found.ready - found.held - len(naive.open())
+        may_omit = all(m.suspect or not m.row.group for m in naive.open())
+        assert counted == naive.further() or (may_omit and not counted)
+        for message in naive.messages[-3:]:
+            shown = [
+                (one.state, one.key) for one in self.one.peek(Peek("q", id=message.id)).messages
+            ]
+            assert shown == [(message.place, message.key)]
         seen = self.one.peek(Peek("q", 1_000)).messages
         assert [(one.id, one.body) for one in seen] == [(m.id, m.row.body) for m in naive.open()]
         oldest_us = min((m.due_us or m.at_us for m in naive.at("ready")), default=self.time_us)

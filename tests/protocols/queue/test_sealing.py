@@ -16,8 +16,10 @@ from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     REJECT,
     REJECTED,
+    CancelMessages,
     Compact,
     Configure,
+    ConfigureSettings,
     Declare,
     DeleteQueue,
     DropDeadLetters,
@@ -30,9 +32,12 @@ from coterie.protocols.queue.messages import (
     QueueSettings,
     Recall,
     Redrive,
+    RescheduleMessages,
     Row,
     Settle,
     Settlement,
+    SomeSettings,
+    Stored,
 )
 from coterie.protocols.queue.state import files, garbage, snapshot
 from coterie.protocols.queue.state import queue as queue_module
@@ -55,6 +60,7 @@ class Replicas:
         self.random = random.Random(seed)
         self.leader, self.follower, self.resident = Partition(), Partition(), Partition()
         self.leases: list[tuple[str, int, int]] = []
+        self.ids: dict[str, list[int]] = {name: [1] for name in NAMES}
         self.compactions: list[Compact] = []
         for name in NAMES:
             self.apply(Declare(name, self.settings()))
@@ -97,7 +103,20 @@ class Replicas:
     def put(self, name: str) -> None:
         plain, atomic = self.random.random() < 0.5, self.random.random() < 0.3
         rows = tuple(self.row(plain) for _ in range(self.random.randint(1, 9)))
-        self.apply(Put(name, rows, atomic))
+        put = Put(name, rows, atomic)
+        if self.random.random() < 0.25:
+            put = Put(name, rows[:1], key=self.random.choice("kl"), replaces=atomic)
+        if type(stored := self.apply(put)) is Stored:
+            self.ids[name] += stored.ids
+
+    def edit(self, name: str) -> None:
+        pick, ids = self.random.choice, tuple(self.random.choices(self.ids[name][-30:], k=3))
+        for query in (Peek(name, id=ids[0]), Peek(name, key="k")):
+            assert self.leader.peek(query) == self.resident.query(query)
+        key, delay_us = pick(["", "k"]), pick([0, SECOND])
+        self.apply(
+            pick([CancelMessages(name, ids, key), RescheduleMessages(name, ids, key, delay_us)])
+        )
 
     def lease(self, name: str) -> None:
         client, count = self.random.randint(7, 8), self.random.randint(1, 6)
@@ -106,7 +125,7 @@ class Replicas:
         for replica in (self.leader, self.follower):
             found = replica.by_tokens(leased.first, leased.count, name)
             assert [(r.id, r.at_us, replica.row(r)) for r in found] == [
-                (r.id, r.at_us, r.row) for r in wanted
+                (r.id, r.at_us, self.resident.row(r)) for r in wanted
             ]
         self.leases += [(name, record.id, record.token) for record in wanted]
 
@@ -130,6 +149,7 @@ class Replicas:
             Redrive(name),
             DropDeadLetters(name, 3, kept=1),
             Configure(name, self.settings()),
+            ConfigureSettings(name, SomeSettings(group_concurrency=self.random.randint(1, 3))),
             Recall(name, 7, 1, 1 << 62),
         ]
         self.apply(self.random.choice(operations))
@@ -158,7 +178,7 @@ class Replicas:
 
     def step(self) -> None:
         steps = [self.put, self.lease, self.settle, self.pass_time, self.seal, self.compact] * 2
-        steps += [self.administer, self.free, self.restore, self.elect]
+        steps += [self.administer, self.edit, self.edit, self.free, self.restore, self.elect]
         name = self.random.choice(NAMES)
         self.random.choice(steps)(name)
         assert list(self.leader.table.snapshot()) == list(self.follower.table.snapshot())
