@@ -54,6 +54,16 @@ class ClockMark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def decode(cls, payload: bytes) -> ClockMark:
         return msgspec.msgpack.decode(payload, type=cls)
 
+    def wall_times_us(self, real_time_us: int, own_us: int) -> tuple[int, int]:
+        """The low and the high median of the voters' wall clocks at this real time.
+
+        An epoch is less exact than a reading, so `own_us` stands for a median that it agrees with.
+        """
+        walls = sorted(real_time_us + epoch_us for _, epoch_us in self.epochs) or [own_us]
+        medians = walls[(len(walls) - 1) // 2], walls[len(walls) // 2]
+        low_us, high_us = (own_us if abs(one - own_us) < 1_000_000 else one for one in medians)
+        return low_us, high_us
+
 
 class EntryRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     """An entry put into a group's log. It replaces the entry of that index and all above it."""

@@ -16,7 +16,7 @@ def next_match(cron: str, timezone: str, after_us: int) -> int:
     """Return the first matching Unix time after `after_us`, in microseconds. Raises ValueError."""
     try:
         zone = ZoneInfo(timezone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # such as a folder, or too long a name
+    except (ZoneInfoNotFoundError, ValueError, OSError, TypeError):  # Names become paths.
         raise ValueError(
             f"{timezone!r:.100} is no time zone; use a name such as 'Europe/Berlin' or 'UTC'"
         ) from None

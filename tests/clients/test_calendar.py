@@ -44,6 +44,8 @@ def test_an_hourly_job_follows_the_elapsed_time():
         ("0 0 * * *", "Berlin", "no time zone"),
         ("0 0 * * *", "Europe", "no time zone"),
         ("0 0 * * *", "../etc/passwd", "no time zone"),
+        ("0 0 * * *", "é" * 255, "no time zone"),
+        ("0 0 * * *", "__init__/x", "no time zone"),
         ("0 0 * * *", "", "no time zone"),
     ],
 )

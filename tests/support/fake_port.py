@@ -29,6 +29,9 @@ class FakePort:
     def real_time_known(self, group: int) -> bool:
         return True
 
+    def wall_times_us(self, group: int) -> tuple[int, int]:
+        return self.real_time_us(group), self.real_time_us(group)
+
     def memory_shortage(self, group: int) -> MemoryShortage | None:
         return None
 

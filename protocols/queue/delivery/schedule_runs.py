@@ -1,4 +1,4 @@
-"""Proposes the runs of a partition's schedules, by the leader's wall clock.
+"""Proposes the runs of a partition's schedules, by the wall clock of most of its voters.
 
 A run names the time that it serves, and the table applies it only once. So a failover neither skips
 a run nor doubles one.
@@ -6,20 +6,25 @@ a run nor doubles one.
 A run waits until the one before it has been leased. If the cluster or the workers were away for
 less than `CATCH_UP_US`, every missed run then follows. After a longer absence, one run stands for
 them all.
+
+All clocks may have been wrong together, as on a single node. Once they are set back by more than
+`SET_BACK_US`, the schedules follow. After a smaller step they wait, so that no run is repeated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import TypeAlias
 
-from ...plugin import FOREVER, GroupId, Port
-from ..messages import RunSchedule, ScheduleRow
+from ...plugin import FOREVER, GroupId, Internal, Port
+from ..messages import Expire, RunSchedule, ScheduleRow
 from ..state.queue import Queue
 from ..state.table import QueueTable
 from .timers import Timers
 
 CATCH_UP_US = 60_000_000
+SET_BACK_US = 3_600_000_000
 
 RETRY_MIN_US, RETRY_MAX_US = 10_000, 1_000_000
 """Bounds on the wait until a run that could not be put is tried again."""
@@ -61,10 +66,15 @@ class ScheduleRuns:
         self._calendar = calendar
         self._has_room = has_room
         self._timers: Timers[tuple[str, str]] = Timers()
+        self._latest_us = 0
+        """The latest wall time that was seen since `start`."""
 
     def start(self, table: QueueTable) -> None:
-        queues = [queue for queue in table.queues.values() if queue.schedules is not None]
-        self.on_changed(table, [(one.name, name) for one in queues for name in one.schedule_names])
+        """Have each schedule checked once, because it may follow clocks that were ahead."""
+        self._latest_us = 0
+        for queue in table.queues.values():
+            for name in queue.schedule_names:
+                self._timers.set((queue.name, name), 0)
 
     def on_changed(self, table: QueueTable, keys: Iterable[tuple[str, str]]) -> None:
         """Follow these schedules, each named by its queue and its own name."""
@@ -77,42 +87,61 @@ class ScheduleRuns:
     def deadline(self, now: float) -> float:
         if (first_us := self._timers.first_us) is None:
             return FOREVER
-        return now + min(SLEEP_MAX_S, max(0, first_us - self._port.wall_us()) / 1e6)
+        wall_us, latest_us = self._port.wall_times_us(self._group)
+        self._latest_us = max(self._latest_us, latest_us)
+        wanted = now + max(0, first_us - wall_us) / 1e6
+        return now if self._is_set_back(latest_us) else min(wanted, now + SLEEP_MAX_S)
 
-    def to_propose(self, table: QueueTable) -> list[RunSchedule]:
+    def _is_set_back(self, latest_us: int) -> bool:
+        return latest_us < self._latest_us - SET_BACK_US
+
+    def to_propose(self, table: QueueTable) -> list[Internal]:
         """Return the runs that are due. Their timers stay, in case the proposal fails."""
         if self._timers.first_us is None:
             return []
-        runs, wall_us = [], self._port.wall_us()
+        wall_us, latest_us = self._port.wall_times_us(self._group)
+        if self._is_set_back(latest_us):
+            self.start(table)
+        if not self._port.real_time_known(self._group):
+            # Any proposal makes the voters compare their clocks.
+            return [Expire(())] if self._timers.first_us <= wall_us else []
+        runs: list[RunSchedule | None] = []
         for key in self._timers.take_due(wall_us, RUNS_MAX):
             if (schedule := table.schedule(*key)) is None:
                 continue
-            queue = table.queues[key[0]]
-            waited_us = self._wait_of_last_run(queue, schedule)
-            retry_us = RETRY_MAX_US if waited_us is None else waited_us // 4
-            self._timers.set(key, wall_us + min(RETRY_MAX_US, max(RETRY_MIN_US, retry_us)))
-            if schedule.next_us <= wall_us and (run := self._run(queue, schedule, waited_us)):
-                runs.append(run)
-        return runs
+            # The leader that accepted it may have had other time zone data.
+            with suppress(ValueError):
+                self._timers.set(key, wall_us + RETRY_MAX_US)
+                queue = table.queues[key[0]]
+                if schedule.next_us <= wall_us:
+                    runs.append(self._run(queue, schedule, wall_us))
+                elif self._is_too_far_ahead(schedule, latest_us):
+                    runs.append(self._move(queue, schedule, latest_us, puts=False))
+                else:
+                    self._timers.set(key, schedule.next_us)
+        return [run for run in runs if run is not None]
 
-    def _wait_of_last_run(self, queue: Queue, schedule: ScheduleRow) -> int | None:
-        """How long it has waited for its first delivery, or None if it no longer does."""
+    def _is_too_far_ahead(self, schedule: ScheduleRow, wall_us: int) -> bool:
+        after_us, next_us = wall_us + SET_BACK_US, schedule.next_us
+        return after_us < next_us and time_after(schedule, after_us, self._calendar) < next_us
+
+    def _run(self, queue: Queue, schedule: ScheduleRow, wall_us: int) -> RunSchedule | None:
+        """Serve a schedule that is due. Return None if it has to wait."""
         last = queue.store.waiting.get(schedule.last_id)
         if last is None or last.deliveries:
-            return None
-        return self._port.real_time_us(self._group) - last.at_us
+            if not self._has_room(queue, schedule):
+                return None
+            catches_up = wall_us - schedule.next_us <= CATCH_UP_US
+            after_us = schedule.next_us if catches_up else wall_us
+            return self._move(queue, schedule, after_us, puts=True)
+        waited_us = self._port.real_time_us(self._group) - last.at_us
+        if waited_us >= CATCH_UP_US:
+            return self._move(queue, schedule, wall_us, puts=False)
+        retry_us = min(RETRY_MAX_US, max(RETRY_MIN_US, waited_us // 4))
+        self._timers.set((queue.name, schedule.name), wall_us + retry_us)
+        return None
 
-    def _run(
-        self, queue: Queue, schedule: ScheduleRow, waited_us: int | None
-    ) -> RunSchedule | None:
-        puts, wall_us = waited_us is None, self._port.wall_us()
-        if (waited_us or 0) < CATCH_UP_US and not (puts and self._has_room(queue, schedule)):
-            return None
-        catches_up = puts and wall_us - schedule.next_us <= CATCH_UP_US
-        after_us = schedule.next_us if catches_up else wall_us
-        try:
-            next_us = time_after(schedule, after_us, self._calendar)
-        except ValueError:  # The leader that accepted it had other time zone data.
-            return None
+    def _move(self, queue: Queue, schedule: ScheduleRow, after_us: int, puts: bool) -> RunSchedule:
+        next_us = time_after(schedule, after_us, self._calendar)
         name, revision = schedule.name, schedule.revision
         return RunSchedule(queue.name, name, revision, schedule.next_us, next_us, puts)

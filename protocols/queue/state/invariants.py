@@ -123,7 +123,10 @@ def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) ->
 def _check_schedules(schedules: list[Schedule], index: Deadlines[Schedule]) -> None:
     indexed = [schedule for _, schedule in index.due(1 << 62, 1 << 62)]
     assert Counter(indexed) == Counter(schedule for schedule in schedules if schedule.entries)
-    ticks = [schedule.entries.first[0] >> TICK_BITS for schedule in indexed]
+    ticks = [schedule.timer_us >> TICK_BITS for schedule in indexed]
+    for tick, schedule in zip(ticks, indexed, strict=True):
+        first_tick = schedule.entries.first[0] >> TICK_BITS
+        assert first_tick <= tick if schedule.is_postponed else first_tick == tick
     assert ticks == sorted(ticks)
     assert not ticks or index.next_us() == (ticks[0] + 1) << TICK_BITS
 

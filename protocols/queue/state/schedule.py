@@ -16,14 +16,15 @@ from .packed.pairs import SortedPairs
 class Schedule:
     """`entries` are (deadline, message id)."""
 
-    __slots__ = ("_index", "_timer", "entries", "queue")
+    __slots__ = ("_index", "_timer", "entries", "is_postponed", "queue")
 
     def __init__(self, queue: str, index: Deadlines[Schedule]) -> None:
         self.queue = queue
         self.entries = SortedPairs("QQ")
+        self.is_postponed = False
         self._index = index
         self._timer: tuple[int, int] | None = None
-        """Its item in the index, which is in the tick of the first entry."""
+        """Its item in the index, which is in the tick of the first entry unless postponed."""
 
     def add(self, deadline_us: int, message: int) -> None:
         self.entries.add(deadline_us, message)
@@ -53,10 +54,23 @@ class Schedule:
         entry = next(islice(self.entries, count, None), None)
         return entry is not None and entry[0] <= time_us
 
+    def postpone(self, until_us: int) -> None:
+        """Keep the passed entries out of the index until then, or until the entries change."""
+        self.stop_timer()
+        self._timer = until_us, self.entries.first[1]
+        self.is_postponed = True
+        self._index.add(*self._timer, self)
+
+    @property
+    def timer_us(self) -> int:
+        """When the index reports it. It must have entries."""
+        assert self._timer is not None
+        return self._timer[0]
+
     def stop_timer(self) -> None:
         if self._timer is not None:
             self._index.drop(*self._timer)
-            self._timer = None
+            self._timer, self.is_postponed = None, False
 
     def _reset_timer(self) -> None:
         first = self.entries.first

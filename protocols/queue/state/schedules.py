@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from ...errors import Code
 from ...plugin import Failure
 from ..messages import SCHEDULE_HEADER, Row, RunSchedule, ScheduleList, ScheduleRow
-from .records import STEP, size, text_memory
+from .records import STEP, header_overhead, size, text_memory
 from .usage import Usage
 
 SCHEDULES_MAX = 10_000
@@ -50,13 +50,13 @@ class Schedules:
 
     def store(self, schedule: ScheduleRow) -> None:
         old = self.by_name.get(schedule.name)
-        self._usage.add_fixed(_memory(schedule) - (_memory(old) if old else 0))
+        self._usage.add_fixed(memory_of(schedule) - (memory_of(old) if old else 0))
         self.by_name[schedule.name] = schedule
 
     def remove(self, name: str) -> bool:
         """Return whether there was such a schedule."""
         if (old := self.by_name.pop(name, None)) is not None:
-            self._usage.add_fixed(-_memory(old))
+            self._usage.add_fixed(-memory_of(old))
         return old is not None
 
     def advance(self, run: RunSchedule, message: int) -> Row | None:
@@ -77,13 +77,14 @@ class Schedules:
         for name in names[:STEP]:
             if total < LISTED_BYTES:
                 rows.append(self.by_name[name])
-                total += _memory(rows[-1])
+                total += memory_of(rows[-1])
         return ScheduleList(tuple(rows), more=len(rows) < len(names))
 
     def memory(self) -> int:
-        return sum(map(_memory, self.by_name.values()))
+        return sum(map(memory_of, self.by_name.values()))
 
 
-def _memory(schedule: ScheduleRow) -> int:
-    texts = schedule.name + schedule.cron + schedule.timezone + schedule.row.group
-    return SCHEDULE_BYTES + text_memory(texts) + size(schedule.row)
+def memory_of(schedule: ScheduleRow) -> int:
+    row = schedule.row
+    texts = (schedule.name, schedule.cron, schedule.timezone, row.group)
+    return SCHEDULE_BYTES + sum(map(text_memory, texts)) + size(row) + header_overhead(row)

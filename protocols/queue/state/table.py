@@ -93,6 +93,9 @@ from .store import MessageStore, Shared
 
 STATS_MAX = 1_000
 
+POSTPONED_US = 100_000
+"""Delays that a queue holds back are reported again after this time."""
+
 NO_QUEUE = Failure(Code.NO_QUEUE, "there is no such queue; declare it first")
 TABLE_FULL = Failure(
     Code.NO_ROOM, f"the partition has {QUEUES_MAX} queues; delete some or use another name"
@@ -228,8 +231,8 @@ class QueueTable(StateMachine):
         queue = self.queues.get(operation.queue)
         if queue is None:
             return Counted(0, found=False)
-        if operation.if_empty and queue.store.count:
-            return Counted(queue.store.count)
+        if operation.if_empty and (kept := queue.store.count + len(queue.schedule_names)):
+            return Counted(kept)
         del self.queues[queue.name]
         self.prefixes.remove(queue.name)
         del self.names[bisect_left(self.names, queue.name)]
@@ -443,7 +446,11 @@ class QueueTable(StateMachine):
         return min([time for time in times if time is not None], default=None)
 
     def passed(
-        self, time_us: int, limit: int, outage_us: int = 0
+        self,
+        time_us: int,
+        limit: int,
+        outage_us: int = 0,
+        holds_delays: Callable[[Queue], bool] = lambda queue: False,
     ) -> tuple[tuple[str, int, int], ...]:
         """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
@@ -459,13 +466,20 @@ class QueueTable(StateMachine):
         for message, store in self.shared.retention.due(time_us + outage_us, 1):
             if store.dead_timer is not None and len(found) < limit:
                 found.append((store.name, message, store.dead_timer[0]))
-        found += self._passed_in_turn(time_us + outage_us, limit - len(found))
+        found += self._passed_in_turn(time_us + outage_us, limit - len(found), holds_delays)
         return tuple(found)
 
-    def _passed_in_turn(self, real_us: int, limit: int) -> Iterator[tuple[str, int, int]]:
+    def _passed_in_turn(
+        self, real_us: int, limit: int, holds_delays: Callable[[Queue], bool]
+    ) -> Iterator[tuple[str, int, int]]:
         """Take delays and ttls from each queue in turn, so that none waits for another's flood."""
-        due = self.shared.delays.due(real_us, limit) + self.shared.ttl.due(real_us, limit)
-        turns = deque(schedule.passed(real_us) for _, schedule in due)
+        turns: deque[Iterator[tuple[str, int, int]]] = deque()
+        for _, delays in self.shared.delays.due(real_us, limit):
+            if holds_delays(self.queues[delays.queue]):
+                delays.postpone(real_us + POSTPONED_US)
+            else:
+                turns.append(delays.passed(real_us))
+        turns += (ttls.passed(real_us) for _, ttls in self.shared.ttl.due(real_us, limit))
         while turns and limit > 0:
             rows = turns.popleft()
             if (row := next(rows, None)) is not None:

@@ -16,15 +16,22 @@ from coterie.protocols.queue.messages import (
     NACK,
     REJECTED,
     ROOM,
+    CancelMessages,
     ConditionStatus,
     Declaration,
     Declare,
     DeclareSettings,
+    DeleteSchedule,
     GetStats,
     Offered,
     Purge,
+    Put,
+    PutSchedule,
     QueueSettings,
     ReportShortage,
+    RescheduleMessages,
+    Row,
+    ScheduleRow,
     Settle,
     Settlement,
     Shortage,
@@ -32,7 +39,9 @@ from coterie.protocols.queue.messages import (
     WatchCondition,
     WatchQueues,
 )
+from coterie.protocols.queue.plugin import EXPIRIES_MAX
 from coterie.protocols.queue.state.records import QUEUE_BYTES
+from coterie.protocols.queue.state.table import POSTPONED_US
 
 from support.backlog_leader import KIB, Leader
 from support.queue_leader import come, put, update_credit
@@ -287,3 +296,63 @@ def test_a_watcher_gets_an_offer_once_the_shortage_has_ended(failing):
     failing.wait(RECHECK_S)
     assert [type(one) for _, one in failing.notifications()] == [Offered]
     assert not failing.plugin._dispatchers[1].held_back
+
+
+# Keys, changes and schedules
+
+
+def schedule(name="nightly", body=b"", queue="q", **row):
+    return PutSchedule(queue, ScheduleRow(name, Row(body, **row), every_us=900 * SECOND))
+
+
+def test_an_exhausted_node_allows_the_changes_that_need_no_memory(env):
+    (delayed,) = env.put(b"x", **LATER).ids
+    (plain,) = env.put(b"x").ids
+    env.request(schedule(body=b"body"))
+    env.shortage = EXHAUSTED
+    assert env.admits(CancelMessages("q", (delayed, plain), "key"))
+    assert env.admits(RescheduleMessages("q", (delayed, plain + 1), "key", SECOND))
+    assert not env.admits(RescheduleMessages("q", (plain,), delay_us=SECOND))
+    assert env.admits(schedule(body=b"same")) and env.admits(DeleteSchedule("q", "nightly"))
+    assert not env.admits(schedule(body=b"longer"))
+    assert not env.admits(schedule(headers=(("a", "b"),)))
+    assert not env.admits(schedule("other"))
+
+
+def test_only_a_small_queue_may_split_its_backlog_on_a_short_node(env):
+    ids = env.put(*[b"x" * 100] * 400).ids
+    env.wait(10)
+    assert env.table.queues["q"].store.usage.sealed
+    env.shortage = SHORT
+    split = next(n for n in range(1, 400, 2) if not cancels(env, ids[n]))
+    assert split > 1 and env.table.queues["q"].store.usage.fixed < ALLOWANCE
+    assert not env.admits(RescheduleMessages("q", (ids[split],), delay_us=SECOND))
+    assert not env.admits(schedule()) and env.admits(schedule(queue="short"))
+    assert not env.admits(Put("q", (Row(b"x"),), key="key")) and env.admits(put(b"x"))
+
+
+def cancels(env, message):
+    operation = CancelMessages("q", (message,))
+    return env.admits(operation) and env.request(operation)[0].count
+
+
+def test_delays_end_only_as_fast_as_a_short_node_leases(env):
+    count = 3 * EXPIRIES_MAX
+    env.put(*[b"x"] * count, delay_us=SECOND)
+    env.put(b"x", name="short", delay_us=SECOND)
+    env.shortage, store = SHORT, env.table.queues["q"].store
+    env.wait(2)  # It also comes to rest.
+    assert RATION <= store.ready <= EXPIRIES_MAX and env.table.queues["short"].store.ready
+    assert env.ask() == RATION
+    env.settle(ACK)
+    env.shortage = None
+    env.wait(2 * POSTPONED_US / SECOND)
+    assert store.ready == count - RATION
+
+
+def test_a_short_node_ends_the_delay_that_holds_up_a_group(env):
+    env.put(b"first", group="g", delay_us=SECOND)
+    env.put(*[b"x"] * RATION, group="g")
+    env.shortage = SHORT
+    env.wait(2)
+    assert env.ask() == 1
