@@ -31,6 +31,8 @@ DELAY = query(
 )  # fmt: skip
 SCHEDULE = query("schedule", "the name of the schedule", required=True, **_LABEL)
 AFTER = query("after", "the `next` of the previous page", **_LABEL)
+ERRORS = (404, 408, 409, 413, 415)
+"""Of a POST that takes no body. Some of them refuse one."""
 
 
 class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -83,7 +85,7 @@ class JobRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, errors=[404, 409])
+    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, errors=ERRORS)
     async def cancel(self, request: Request) -> Response:
         """Delete ready or delayed messages. One that is counted never starts."""
         queue = self._cluster.queue(name_in_query(request), request)
@@ -93,7 +95,7 @@ class JobRoutes:
             await require_queue(queue)
         return Response(Affected(count))
 
-    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, errors=[404, 409])
+    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, errors=ERRORS)
     async def reschedule(self, request: Request) -> Response:
         """Give ready or delayed messages a new delay. With 0, they are ready at once."""
         queue = self._cluster.queue(name_in_query(request), request)
@@ -136,7 +138,7 @@ class JobRoutes:
         items = [_shown(describe_schedule(one, None)) for one in page.schedules]
         return Response(SchedulePage(items, items[-1].name if page.more else None))
 
-    @route("POST /api/queue/unschedule", ScheduleDeleted, NAME, SCHEDULE, errors=[404, 409])
+    @route("POST /api/queue/unschedule", ScheduleDeleted, NAME, SCHEDULE, errors=ERRORS)
     async def unschedule(self, request: Request) -> Response:
         """Delete a schedule. The messages that it has put stay."""
         queue = self._cluster.queue(name_in_query(request), request)
