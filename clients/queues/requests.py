@@ -87,7 +87,7 @@ def field_of(setting: str) -> str:
     return FIELDS[setting]
 
 
-def _setting(name: str, value: Any) -> int | str:
+def _setting(name: str, value: Any) -> Any:
     if name == "max_rate":
         return _rate(value)
     if name == "visibility":

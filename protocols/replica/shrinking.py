@@ -6,6 +6,8 @@ primitives and sessions could then keep a small node short of memory.
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..hooks import MachineHooks, hook
 from .replica import Replica
 
@@ -25,5 +27,5 @@ def shrink_tables(control: Replica) -> None:
             table.update(rows)
 
 
-def _is_sparse(table: dict[object, object]) -> bool:
+def _is_sparse(table: dict[Any, Any]) -> bool:
     return table.__sizeof__() > SPARE_BYTES + ROW_BYTES_MAX * len(table)
