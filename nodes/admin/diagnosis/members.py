@@ -9,7 +9,7 @@ from .outages import SLOW_STEP
 from .survey import Survey
 
 
-def silent(survey: Survey, has_keys: bool) -> Iterator[Reason]:
+def silent(survey: Survey, has_keys: bool, quorum: bool) -> Iterator[Reason]:
     responding = [*survey.reports, *(report.node for report in survey.foreign)]
     for name in survey.members:
         if name in survey.dead:
@@ -18,10 +18,11 @@ def silent(survey: Survey, has_keys: bool) -> Iterator[Reason]:
             message = f"{name} does not answer in time, but accepts connections"
             yield Reason(Cause.UNREACHABLE, message, SLOW_STEP)
         elif name not in responding:
-            yield Reason(Cause.UNREACHABLE, f"{name} does not answer", _step(name, has_keys))
+            step = _step(name, has_keys, quorum)
+            yield Reason(Cause.UNREACHABLE, f"{name} does not answer", step)
 
 
-def dead(survey: Survey, has_keys: bool) -> Iterator[Reason]:
+def dead(survey: Survey, has_keys: bool, quorum: bool) -> Iterator[Reason]:
     """A dead member holds up replication only until it is replaced, and again when it returns."""
     replaced = []
     for name in survey.dead:
@@ -37,16 +38,19 @@ def dead(survey: Survey, has_keys: bool) -> Iterator[Reason]:
             replaced.append(name)
     if len(replaced) == 1:
         message = f"{replaced[0]} is dead, and the cluster no longer waits for it"
-        yield Reason(Cause.DEAD_MEMBER, message, _step(replaced[0], has_keys))
+        yield Reason(Cause.DEAD_MEMBER, message, _step(replaced[0], has_keys, quorum))
     elif replaced:
         message = f"{', '.join(replaced)} are dead, and the cluster no longer waits for them"
-        yield Reason(Cause.DEAD_MEMBER, message, f"for each, {_step('NODE', has_keys)}")
+        yield Reason(Cause.DEAD_MEMBER, message, f"for each, {_step('NODE', has_keys, quorum)}")
 
 
-def _step(name: str, has_keys: bool) -> str:
+def _step(name: str, has_keys: bool, quorum: bool) -> str:
+    """Only a majority can refill or remove a member."""
     step = (
         "start it, with an empty data directory if its disk is lost. Only if it is gone for good:"
         f" coterie member remove {name}"
+        if quorum
+        else "start it on its data"
     )
     # A node that missed two steps of a rotation looks the same.
     return f"if it runs, give it its latest node.key. Otherwise {step}" if has_keys else step
