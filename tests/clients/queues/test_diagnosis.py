@@ -23,6 +23,7 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("healthy", "good", WAITING | {"delayed": 5, "ready": 1}),
         ("all busy", "neutral", BUSY | {"ready": 500, "longest_us": MINUTE}),
         ("dead letters", "neutral", WAITING | {"dead": 1}),
+        ("dead letters", "warn", {"dead": 60}),
         ("all busy", "warn", BUSY | OLD | {"held": 8}),
         ("all busy", "warn", BUSY | {"leased": 9, "longest_us": MINUTE}),
         ("long job", "neutral", BUSY | {"longest_us": MINUTE}),
