@@ -23,7 +23,7 @@ _HOST = r"(?P<host>\[[0-9A-Fa-f:.%a-z]+\]|[A-Za-z0-9*][A-Za-z0-9._*-]*)"
 _PORTS = r":(?P<client>\d{1,5})(?::(?P<peer>\d{1,5})(?::(?P<publish>\d{1,5}))?)?"
 _ADDRESS = re.compile(_HOST + _PORTS)
 _BIND = re.compile(_HOST + f"(?:{_PORTS})?")
-_WILDCARDS = ("*", "0.0.0.0", "[::]")
+WILDCARDS = ("*", "0.0.0.0", "[::]")
 
 
 class Endpoints(NamedTuple):
@@ -113,7 +113,7 @@ def own_address(bind: str | None, advertise: str | None) -> str:
     if bound is None:
         raise ValueError(f"{bind!r} is not HOST[:PORT[:PEERS[:PUB]]], as in 10.0.0.4:7001")
     host = advertised["host"] if advertised else bound["host"]
-    if host in _WILDCARDS:
+    if host in WILDCARDS:
         raise ValueError(f"{host} is a wildcard; use --advertise HOST:PORT to say where "
                          "the others reach this node")  # fmt: skip
     default = advertised["client"] if advertised else str(PORT)
@@ -155,7 +155,7 @@ def parse_bind(text: str, own: Peer) -> Endpoints:
 def lone_address(bind: Endpoints, advertised: str) -> str:
     """The `--peers` address of a node that was given none."""
     host = host_of(bind.client)
-    return ":".join((host_of(advertised) if host in _WILDCARDS else host, *_ports(bind)))
+    return ":".join((host_of(advertised) if host in WILDCARDS else host, *_ports(bind)))
 
 
 def default_http_port(client_bind: str) -> str:
@@ -172,6 +172,6 @@ def parse_host(text: str) -> str:
 
 def parse_advertised(text: str) -> str:
     match = _ADDRESS.fullmatch(parsing.address(text))
-    if match is None or match["peer"] or match["host"] in _WILDCARDS:
+    if match is None or match["peer"] or match["host"] in WILDCARDS:
         raise ValueError("is not the HOST:PORT by which clients reach this node")
     return parsing.endpoint(match[0])

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import base64
+from time import time_ns
 from typing import Annotated, Any
 
 import msgspec
 
+from ...clients.queues.keyed import KeyedQueue
+from ...clients.queues.queue import AsyncQueue
 from ...clients.queues.schedules import Schedule, describe_schedule
 from ...protocols.queue.admission import EVERY_MIN_US
-from ...protocols.queue.messages import ListSchedules, ScheduleList
+from ...protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
 from .batches import text_or_binary
 from .cluster import Cluster
 from .dashboard.queries import NAME, Affected, name_in_query
 from .errors import HttpError, as_bad_request
+from .idempotency import digest_of
 from .locks import operation_number
 from .openapi import query
 from .queue_batches import Label, Priority, Ttl
@@ -79,6 +83,12 @@ class ScheduleDeleted(msgspec.Struct):
     deleted: bool
 
 
+class ExtraRun(msgspec.Struct):
+    """The id of the message that was put."""
+
+    id: str
+
+
 class JobRoutes:
     """A change looks for its queue only if it had no effect, which saves a round trip."""
 
@@ -138,6 +148,17 @@ class JobRoutes:
         items = [_shown(describe_schedule(one, None)) for one in page.schedules]
         return Response(SchedulePage(items, items[-1].name if page.more else None))
 
+    @route("POST /api/queue/schedule/run", ExtraRun, NAME, SCHEDULE, errors=ERRORS)
+    async def run(self, request: Request) -> Response:
+        """Put a schedule's message now. The time of its next run stays as it is."""
+        queue, schedule = self._cluster.queue(name_in_query(request)), _schedule_name(request)
+        row = await _row_of(queue, schedule)
+        headers = (*row.headers, (SCHEDULE_HEADER, schedule))
+        run = msgspec.structs.replace(row, headers=headers, wall_us=time_ns() // 1_000)
+        once = request.idempotency_key()
+        put = KeyedQueue(queue, digest_of(request)).put if once else queue._put_rows
+        return Response(ExtraRun(str((await put((run,)))[0])))
+
     @route("POST /api/queue/unschedule", ScheduleDeleted, NAME, SCHEDULE, errors=ERRORS)
     async def unschedule(self, request: Request) -> Response:
         """Delete a schedule. The messages that it has put stay."""
@@ -145,6 +166,19 @@ class JobRoutes:
         if not (deleted := await queue.unschedule(_schedule_name(request))):
             await require_queue(queue)
         return Response(ScheduleDeleted(deleted))
+
+
+async def _row_of(queue: AsyncQueue, schedule: str) -> Row:
+    """The message that a schedule puts."""
+    after = schedule[:-1]  # A listing by name then begins shortly before it.
+    while True:
+        listing = ListSchedules(queue.name, after)
+        page: ScheduleList = await queue._request(listing, ScheduleList, ScheduleList(()))
+        for one in page.schedules:
+            if one.name == schedule:
+                return one.row
+        if not page.more or (after := page.schedules[-1].name) > schedule:
+            raise HttpError(404, "NotFound", f"there is no schedule {schedule!r}; check the name")
 
 
 def _ids(request: Request) -> list[str] | None:

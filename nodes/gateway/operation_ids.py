@@ -49,6 +49,7 @@ OPERATION_IDS = {
     "POST /api/queue/purge": "purgeQueue",
     "POST /api/queue/redrive": "redriveMessages",
     "POST /api/queue/discard": "discardMessages",
+    "POST /api/queue/schedule/run": "runSchedule",
     "GET /api/queue/why": "diagnoseQueue",
     "POST /api/queue/put": "putMessages",
     "POST /api/queue/settle": "settleMessages",

@@ -53,6 +53,7 @@ PERMISSIONS = {
     "/api/queue/purge": RULES,
     "/api/queue/redrive": RULES,
     "/api/queue/discard": RULES,
+    "/api/queue/schedule/run": RULES,
     "/api/queue/why": RULES,
     "/api/queue/configure": RULES,
     "/api/queue/put": RULES,

@@ -110,6 +110,7 @@ class StatusReporter:
                 "cpu_s": round(processor_s(), 3),
                 "keys": self._keys.status(),
                 "client_endpoint": sockets.clients_endpoint,
+                "http_url": self._node.configuration.http_url,
                 **self._counters.status(),
                 "log_write_ms_p50": round(p50_s * 1000, 3),
                 "log_write_ms_p99": round(p99_s * 1000, 3),

@@ -291,6 +291,7 @@ CASES = {
     "POST /api/queue/schedule": schedule_case(
         "schedule", {"body": "new", "every": 888}, {"body": "newer", "every": 888}
     ),
+    "POST /api/queue/schedule/run": schedule_case("schedule/run"),
     "POST /api/queue/unschedule": schedule_case("unschedule"),
     "DELETE /api/queue": of(queue_case, "/api/queue?name={}"),
     "PUT /cache/{name}/{key}": of(

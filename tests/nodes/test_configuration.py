@@ -165,6 +165,14 @@ def test_the_http_address_defaults_to_one_beside_the_client_port() -> None:
     assert named.http_hosts == {"locks.example", "other", "10.0.0.1", "127.0.0.1"}
 
 
+def test_the_http_url_is_one_that_others_can_reach() -> None:
+    remote = {"bind": "0.0.0.0", "insecure": "yes", "peers": "node1=n1.example:7001"}
+    assert configured().http_url == "http://127.0.0.1:8001"
+    assert configured(**remote).http_url == "http://n1.example:8001"
+    assert configured(**remote, http_listen="127.0.0.1").http_url == ""
+    assert configured(http_port="0").http_url == ""
+
+
 def test_http_for_others_needs_a_token_or_insecure() -> None:
     with pytest.raises(ConfigurationError, match=r"--http-listen.*--http-token.*--insecure"):
         configured(http_listen="0.0.0.0")

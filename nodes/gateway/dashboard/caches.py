@@ -37,6 +37,7 @@ TTL_WAIT_S = 1.0
 
 class CacheListing(Listing):
     sort: Literal["name", "keys", "memory_bytes", "evictions"] = "name"
+    name: str = ""
 
 
 class KeyQuery(Named):
@@ -131,10 +132,11 @@ class CacheViews:
 
     @view("GET /api/caches")
     async def page(self, query: CacheListing, rights: Rights) -> CachePage:
-        """Search, sort and page caches."""
+        """Search, sort and page caches. With `name`, only the cache that has exactly this name."""
         caches = await self._caches.get()
         value = None if query.sort == "name" else lambda name: getattr(caches[name], query.sort)
-        page, total = await select(list(caches), value, query, rights, CACHE)
+        names = list(caches.keys() & {query.name} if query.name else caches)
+        page, total = await select(names, value, query, rights, CACHE)
         return CachePage([CacheRow(*caches[name]) for name in page], total)
 
     @view("GET /api/cache/line")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import unicodedata
 from collections.abc import Callable, Coroutine, Sequence
 from itertools import islice
 from time import monotonic
@@ -26,6 +27,28 @@ class Listing(msgspec.Struct):
     limit: Limit = 50
 
 
+async def matching(
+    names: Sequence[str], search: str, rights: Rights, kind: str | None
+) -> list[str]:
+    """The readable names that contain `search`. Without a `kind` of rule, all are readable."""
+    search = _folded(search.strip())
+    found: list[str] = []
+    for start in range(0, len(names), SLICE):
+        some = names[start : start + SLICE]
+        if search:
+            some = [name for name in some if search in _folded(name)]
+        if kind is not None and not rights.user.admin:
+            some = [name for name in some if rights.allows(kind, READ, name)]
+        found += some
+        await asyncio.sleep(0)
+    return found
+
+
+def _folded(text: str) -> str:
+    """The same for texts that differ only in case, or in how their accents are encoded."""
+    return unicodedata.normalize("NFC", text.casefold())
+
+
 async def select(
     names: Sequence[str],
     value: Callable[[str], float] | None,
@@ -33,20 +56,21 @@ async def select(
     rights: Rights,
     kind: str | None,
 ) -> tuple[list[str], int]:
-    """One page of the readable names that match, by `value` and then by name, and their total.
-    Without a `kind` of rule, all names are readable."""
-    search, end, total = query.search.casefold(), query.offset + query.limit, 0
+    """One page of the `matching` names, and their total."""
+    return await page_of(await matching(names, query.search, rights, kind), value, query)
+
+
+async def page_of(
+    names: Sequence[str], value: Callable[[str], float] | None, query: Listing
+) -> tuple[list[str], int]:
+    """One page of the names, by `value` and then by name, and their total."""
+    end, total = query.offset + query.limit, len(names)
     sign = -1 if query.order == "desc" else 1
     reverse = value is None and sign < 0
     best = heapq.nlargest if reverse else heapq.nsmallest
     runs: list[list[tuple[float, str]]] = []
     for start in range(0, len(names), SLICE):
         some = names[start : start + SLICE]
-        if search:
-            some = [name for name in some if search in name.casefold()]
-        if kind is not None and not rights.user.admin:
-            some = [name for name in some if rights.allows(kind, READ, name)]
-        total += len(some)
         runs.append(best(end, [(sign * value(name) if value else 0, name) for name in some]))
         await asyncio.sleep(0)
     if query.offset >= total:

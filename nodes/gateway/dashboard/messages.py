@@ -9,10 +9,9 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from ....clients.queues.queue import AsyncQueue
-from ....clients.queues.requests import check_key
 from ....clients.queues.views import PeekedMessage, peeked
 from ....protocols.queue.messages import LAST_POSITION, Peek, Peeked
-from ..errors import HttpError
+from ..errors import HttpError, as_bad_request
 from ..locks import operation_number
 from .previews import PREVIEW_BYTES, preview
 from .queries import Limit, Named
@@ -110,7 +109,8 @@ async def _one(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     if isinstance(query.id, str):
         found = await queue.find(str(operation_number(query.id, "message id")))
     else:
-        found = await queue.find(key=_key(query), started=query.started)
+        with as_bad_request():
+            found = await queue.find(key=query.key or "", started=query.started)
     return _page([found] if found else [], query)
 
 
@@ -145,13 +145,6 @@ async def _dead_by_id(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     if page.items and (page.more or await queue.dead_letters(1, after=page.items[-1].id)):
         page.next = page.items[-1].id
     return page
-
-
-def _key(query: MessageQuery) -> str:
-    try:
-        return check_key(query.key or "")
-    except ValueError as error:
-        raise HttpError(400, "BadRequest", str(error)) from None
 
 
 def _after(query: MessageQuery, first: str) -> str:

@@ -10,6 +10,7 @@ from time import monotonic, sleep
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from ....clients.config.key_files import KeyPath
 from ....clients.errors import PermissionDenied
@@ -80,7 +81,8 @@ class NodeQueues(msgspec.Struct):
 
 class NodeRow(msgspec.Struct):
     """`role` is that in group 0, or "unreachable". Such a node is `slow` if it accepts
-    connections, and `dead` if the cluster no longer waits for it. `lag` is in log entries."""
+    connections, and `dead` if the cluster no longer waits for it. `lag` is in log entries.
+    `url` is that of its HTTP port, if it is known."""
 
     name: str
     endpoint: str
@@ -94,6 +96,7 @@ class NodeRow(msgspec.Struct):
     queues: NodeQueues | None = None
     slow: bool = False
     dead: bool = False
+    url: str | UnsetType = UNSET
 
 
 class PartitionRow(msgspec.Struct):
@@ -317,6 +320,7 @@ def _node(
         process.version,
         _cache(report),
         _queues(report),
+        url=process.http_url or UNSET,
     )
 
 

@@ -19,6 +19,13 @@ def test_a_page_is_a_slice_of_the_sorted_names(offset, order, value):
     assert found == (expected, len(NAMES))
 
 
+@pytest.mark.parametrize("search", [" caf\u00e9\t", "CAFE\u0301"])
+def test_a_search_ignores_case_outer_spaces_and_the_encoding_of_accents(search):
+    names = ["cafe\u0301", "caf\u00e9"]
+    found = asyncio.run(select([*names, "cafe"], None, Listing(search), NODE, "lock"))
+    assert found == (names, 2)
+
+
 def test_a_reading_is_shared_until_it_expires():
     numbers = iter(range(9))
 

@@ -99,11 +99,11 @@ def test_a_click_redrives_pauses_and_purges(page, visit, client):
     page.type("\n")  # Cancel has the focus
     page.confirm("Pause")
     page.shows("paused")
-    assert [message.body for message in queue.peek(5)] == [b"MAILBOX FULL"]
+    assert [message.body for message in queue.peek(5)] == [b"NO SUCH USER"]
     page.confirm("Purge")
     page.shows("Deleted 1 message.", "#outcome")
     page.confirm("Resume")
-    page.shows("idle")
+    page.shows("1 job failed for good")
     assert [queue.stats()[key] for key in ("ready", "dead", "paused")] == [0, 1, False]
     page.confirm("Delete dead letters")
     page.shows("Deleted 1 dead letter.", "#outcome")
@@ -160,7 +160,7 @@ def test_failures_stay_text_and_one_dead_letter_is_deleted(page, visit, client):
     visit("queue", "viewer", name=queue.name)
     page.shows(SPELLED_OUT, ".verdict.bad")
     failures = page.text("[data-label='Last failure']")
-    assert failures.count(SPELLED_OUT) == failures.count("on billing") == 3
+    assert failures.count(SPELLED_OUT) == failures.count("on billing") == 4  # A retry is delayed.
     assert page.text("[data-label=Count]") == "2"
     assert not re.search("[\x1b\u202e]", page.text())
     assert page.execute_script("return document.documentElement.scrollWidth") <= 390
@@ -169,7 +169,7 @@ def test_failures_stay_text_and_one_dead_letter_is_deleted(page, visit, client):
     visit("queue", name=queue.name)
     page.confirm("Delete")
     page.shows("Deleted 1 dead letter.", "#outcome")
-    assert [letter.id for letter in queue.dead_letters()] == ids[1:2]
+    assert [letter.id for letter in queue.dead_letters()] == ids[:1]
 
 
 def test_the_outcome_of_an_action_blocks_no_control(page, visit, client):
@@ -194,19 +194,19 @@ def test_the_outcome_of_an_action_blocks_no_control(page, visit, client):
     assert (is_in_view, takes_clicks, hides_the_end) == (True, False, False)
 
 
-def test_dead_letters_continue_where_offsets_end(page, visit, client):
+def test_large_dead_letters_continue_on_the_next_page(page, visit, client):
     queue = client.queue("open/large")
     ids = [queue.put(letter * 400_000) for letter in (b"a", b"b", b"c")]
     for _ in ids:
         queue.get(timeout=30).reject()
     visit("queue", name=queue.name)
     page.shows("bbbb")
-    assert "cccc" not in page.text()
-    page.control("Later dead letters").click()
-    page.shows("cccc")
-    assert "bbbb" not in page.text() and "Later dead letters" not in page.text()
-    page.control("Oldest dead letters").click()
+    assert "aaaa" not in page.text()
+    page.control("Next").click()
     page.shows("aaaa")
+    assert "bbbb" not in page.text() and not page.control("Next").is_enabled()
+    page.control("Previous").click()
+    page.shows("cccc")
     queue.delete()
 
 
@@ -233,6 +233,7 @@ def test_a_read_only_user_cannot_purge(page, visit, client, http):
         assert http("POST", f"/api/{path}", user="viewer", name="open").status == 403
     for path in ("/api/queue/redrive", "/api/queue/discard"):
         assert http("POST", path, user="viewer", name="open", id=1).status == 403
+    assert not page.control("Cancel job").is_enabled()
     assert http("GET", "/api/queue/why", user="writer", name="open").status == 403
     assert client.queue("open").stats()["ready"] == 1
 
@@ -467,6 +468,8 @@ def test_a_killed_leader_shows_then_lost_quorum_then_old_figures(
     visit("", node=own)
     cluster.kill(third)
     page.shows("Unavailable")
+    page.shows("start it on its data")
+    assert "member remove" not in page.text()
     until(lambda: "queue_count" not in http("GET", "/api/cluster", node=own).json["totals"], "gap")
     # This node could now miss the removal of a user.
     until(lambda: http("GET", "/api/locks", user="viewer", node=own).status == 503, "refusal")

@@ -30,6 +30,7 @@ QUERIES = {
     "/api/queue/cancel": "&id=1",
     "/api/queue/reschedule": "&id=1&delay=0",
     "/api/queue/schedule": "&schedule=1",
+    "/api/queue/schedule/run": "&schedule=1",
     "/api/queue/unschedule": "&schedule=1",
 }
 

@@ -2,20 +2,22 @@
 
 const TIMEOUT_MS = 7000; // longer than a node waits for a quorum
 
-/** `status` is 0 if the node did not respond. */
+/** `status` is 0 if the node did not respond. `code` is the name of the node's error. */
 export class ApiError extends Error {
-  constructor(status, message) {
+  constructor(status, message, code) {
     super(message);
     this.status = status;
+    this.code = code;
   }
 }
 
 export const token = () => sessionStorage.getItem("token");
 
 export async function call(path, query = {}, method = "GET") {
+  const given = Object.entries(query).filter(([, value]) => value !== undefined);
   let response, body;
   try {
-    response = await fetch(`${path}?${new URLSearchParams(query)}`, {
+    response = await fetch(`${path}?${new URLSearchParams(given)}`, {
       method,
       headers: token() ? { Authorization: `Bearer ${token()}` } : {},
       signal: AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : 10 * TIMEOUT_MS),
@@ -24,8 +26,25 @@ export async function call(path, query = {}, method = "GET") {
   } catch {
     throw new ApiError(0, `The node at ${location.host} is unreachable`);
   }
-  if (!response.ok) throw new ApiError(response.status, body.message);
+  if (!response.ok) throw new ApiError(response.status, body.message, body.error);
   return body;
+}
+
+const PATIENCE_MS = 500;
+const slowCalls = new Map(); // by path
+
+/**
+ * Like `call`, for a listing that a partition without a leader delays, and that must not delay the
+ * rest of a view. It soon returns the previous response, or null if there is none.
+ */
+export async function callBriefly(path, query) {
+  const asked = JSON.stringify([token(), query]);
+  if (slowCalls.get(path)?.asked !== asked) slowCalls.set(path, { asked, response: null });
+  const slow = slowCalls.get(path);
+  slow.request ??= call(path, query).catch(() => null)
+    .then((response) => Object.assign(slow, { response, request: null }));
+  await Promise.race([slow.request, new Promise((resolve) => setTimeout(resolve, PATIENCE_MS))]);
+  return slow.response;
 }
 
 /** Only decides which buttons are enabled. The nodes enforce the rules. */

@@ -7,9 +7,10 @@ import { clients } from "./clients.js";
 import { elections, semaphores } from "./coordination.js";
 import { $, h, patch } from "./dom.js";
 import { lock, locks } from "./locks.js";
+import { otherNodes, rememberNodes } from "./other_nodes.js";
 import { overview } from "./overview.js";
 import { queue, queues } from "./queues.js";
-import { current } from "./route.js";
+import { current, url } from "./route.js";
 import { topics } from "./topics.js";
 
 const VIEWS = new Map(Object.entries({
@@ -31,6 +32,7 @@ async function load() {
     if (!VIEWS.has(view)) throw new Error("There is no such view. Choose one above");
     const user = await call("whoami");
     if (mine !== latest) return;
+    rememberNodes();
     $("#sign-in").hidden = true;
     $("#sign-out").hidden = !token();
     $("#sign-out").textContent = `Sign out ${user.user}`;
@@ -43,7 +45,9 @@ async function load() {
   } catch (error) {
     if (mine !== latest) return;
     if (error.status === 401) return askForToken();
-    report(`${error.message}.${updatedAt ? ` These figures are old, from ${updatedAt}.` : ""}`);
+    if (error.code === "BadRequest") return reportDamagedLink(view);
+    report([`${error.message}.`, updatedAt && ` These figures are old, from ${updatedAt}.`,
+      error.status === 0 && otherNodes()]);
   }
   timer = setTimeout(() => document.hidden || load(), delay * 1000);
 }
@@ -70,6 +74,13 @@ function report(problem) {
   $("#problem").hidden = !problem;
   $("#updated").textContent = updatedAt ? `Updated ${updatedAt}` : "";
   main.classList.toggle("old", Boolean(problem));
+}
+
+/** The page builds its requests from the URL, so only a wrong URL makes a wrong request. */
+function reportDamagedLink(view) {
+  clear();
+  const list = VIEWS.has(`${view}s`) ? `${view}s` : view;
+  report(["This link is damaged or incomplete. ", h("a", { href: url(list) }, `Go to the ${list}`), "."]);
 }
 
 function askForToken() {

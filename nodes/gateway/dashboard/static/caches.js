@@ -1,6 +1,6 @@
 // All caches, and the MESI states of one key.
 
-import { call } from "./api.js";
+import { call, callBriefly } from "./api.js";
 import { h } from "./dom.js";
 import { bytes, duration, number, percent, role } from "./format.js";
 import { reload } from "./route.js";
@@ -130,9 +130,19 @@ function valueCard(name, key) {
     h("div.actions", h("button", { onclick }, "Read value")));
 }
 
+/** The size of one copy. A cache exists while it has keys or settings. */
+function sizeTiles(listed) {
+  if (listed && !listed.total) return ui.warning("There is no such cache: no key or setting has this cache's name.");
+  const { durable, keys, bytes: size, memory_bytes, max_bytes, evictions } = listed?.items[0] ?? {};
+  return ui.tiles(["Mode", !listed ? "unknown" : durable ? "durable" : "volatile"], ["Keys", number(keys)],
+    ["Size", bytes(size)], ["Memory", bytes(memory_bytes)], ["max_bytes", bytes(max_bytes)],
+    ["Evictions", number(evictions)]);
+}
+
 export async function cache({ name = "", key = "" }) {
   // Without a key this still checks that the node responds and the cache is readable.
-  const line = await call("api/cache/line", { name, key });
+  const [line, listed] = await Promise.all(
+    [call("api/cache/line", { name, key }), callBriefly("api/caches", { name })]);
   const copies = line.holders.filter((holder) => holder.state !== "I").length;
   const states = [
     ui.tiles(["Exists", existence(line)], ["Expires", expiry(line)], ["Home", line.home],
@@ -144,6 +154,7 @@ export async function cache({ name = "", key = "" }) {
   ];
   const content = [
     ui.heading(name, ui.input("key", key, "Key to watch")),
+    sizeTiles(listed),
     key ? states : ui.card("Watch a key", ui.note("Type a key to see its TTL and who holds a copy of it.")),
   ];
   return { content, refresh: 1 };

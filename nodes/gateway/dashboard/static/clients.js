@@ -16,7 +16,7 @@ export async function clients(parameters) {
   const content = [
     ui.heading("Clients", ui.input("search", query.search, "Search names and users")),
     ui.warning(missing && `Clients of these nodes may be missing: ${missing}.`),
-    ui.listing(CLIENTS, page, query, "No clients to show."),
+    ui.listing(CLIENTS, page, query, "No clients to show.", missing),
   ];
   return { content };
 }

@@ -15,7 +15,7 @@ const view = (title, columns, empty) => async (parameters) => {
       ...columns,
       ui.figure("Waiters", (row) => row.waiter_count, "waiters"),
       ui.text("Next in line", (row) => ui.name(some(row.waiters, row.waiter_count))),
-    ], page, query, empty),
+    ], page, query, empty, !page.current),
   ];
   return { content, refresh: page.refresh };
 };

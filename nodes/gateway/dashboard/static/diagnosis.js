@@ -33,6 +33,7 @@ const GROUPS = [
 ];
 
 const CAUSES = [named("Cause", "cause"), ui.field("Count", "count")];
+const OTHER_CAUSES = "other"; // stands for the rare ones together, so it selects nothing
 
 // The browser keeps the history, so that a queue costs nothing while nobody looks at it.
 let readings = [];
@@ -56,7 +57,7 @@ export function verdict({ diagnosis: { state, tone, sentence, next_step } }) {
 }
 
 export function evidence(stats, report) {
-  const { workers, more_workers, jobs, groups, dead_causes, outcomes_unknown } = report;
+  const { workers, more_workers, jobs, groups, outcomes_unknown } = report;
   const series = { put: "In", acked: "Out", ...(!outcomes_unknown && { failed: "Failed" }) };
   const verb = outcomes_unknown ? "Held" : "Running";
   const list = (title, columns, rows) => ui.cardIf(rows.length, title, ui.table(columns, rows));
@@ -69,6 +70,10 @@ export function evidence(stats, report) {
         ui.note(more_workers > 0 && `And ${number(more_workers)} more.`))),
     list("Blocked groups", GROUPS, groups),
     list(`Longest-${verb.toLowerCase()} jobs`, [...JOBS, ui.field(`${verb} for`, "seconds", duration)], jobs),
-    list("Dead letters by cause", CAUSES, dead_causes),
   ];
+}
+
+export function causes({ dead_causes }, buttons) {
+  const action = ui.buttons((row) => row.cause !== OTHER_CAUSES && buttons.ofCause(row));
+  return ui.cardIf(dead_causes.length, "Dead letters by cause", ui.table([...CAUSES, action], dead_causes));
 }

@@ -20,6 +20,8 @@ export const duration = orDash((seconds) => {
   return seconds < 172800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86400)} d`;
 });
 
+export const time = (at) => (at ? new Date(at * 1000).toLocaleString() : "–");
+
 export const age = (claim) => (claim.older ? "over " : "") + duration(claim.age);
 export const client = (claim) => claim.client || `owner ${claim.owner}`;
 

@@ -41,9 +41,9 @@ export async function locks(parameters) {
     ui.heading("Locks", ui.input("search", query.search, "Search locks")),
     ui.warning(!page.current && "This node has no leader, so these figures may be old."),
     ui.card("Who waits for whom",
-      graph.edges.length ? waitGraph(graph.edges) : ui.note("No client waits for another."),
+      graph.edges.length ? waitGraph(graph.edges) : ui.note(page.current ? "No client waits for another." : ui.UNKNOWN),
       graph.more && ui.note("Only the longest waits are drawn. Search or open a lock for others.")),
-    ui.listing(LOCKS, page, query, "No lock is held."),
+    ui.listing(LOCKS, page, query, "No lock is held.", !page.current),
     ui.card("Recent deadlock victims", ui.table(VICTIMS, graph.victims, "No recent deadlock.")),
   ];
   return { content, refresh: page.refresh };

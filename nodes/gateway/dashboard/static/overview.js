@@ -1,6 +1,6 @@
 // The overview: health, load, nodes and partitions.
 
-import { call, token } from "./api.js";
+import { call, callBriefly } from "./api.js";
 import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
 import { bytes, duration, escaped, number, plural, role } from "./format.js";
@@ -10,22 +10,11 @@ import { badge, card, cardIf, field, figure, link, note, table, text, tiles, war
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
 const ROLES = { leader: "good", follower: "", silent: "bad", dead: "bad" };
 
-const QUEUES_WAIT_MS = 500;
-let queuesRequest = null;
-let lastQueues = null;
-
-/** A partition without a leader delays the list, which must not delay the cluster's verdict. */
-async function troubledQueues() {
-  const reader = token();
-  queuesRequest ??= call("api/queues", { attention: true, sort: "oldest", order: "desc", limit: 10 })
-    .catch(() => null)
-    .then((page) => { lastQueues = { reader, page }; queuesRequest = null; });
-  await Promise.race([queuesRequest, new Promise((resolve) => setTimeout(resolve, QUEUES_WAIT_MS))]);
-  return lastQueues?.reader === reader ? lastQueues.page : null;
-}
+const TROUBLED = { attention: true, sort: "state", order: "desc" };
 
 export async function overview() {
-  const [cluster, queues] = await Promise.all([call("api/cluster"), troubledQueues()]);
+  const [cluster, queues] = await Promise.all(
+    [call("api/cluster"), callBriefly("api/queues", { ...TROUBLED, limit: 10 })]);
   const { totals, history, nodes, partitions } = cluster;
   const content = [
     verdict(cluster),
@@ -75,7 +64,8 @@ function attention({ items, total }) {
     text("Why", ({ diagnosis }) => h("span.name", escaped(diagnosis.sentence))),
   ];
   return cardIf(total, "Queues that need attention", table(columns, items),
-    note(total > items.length && `And ${number(total - items.length)} more.`));
+    h("p", total > items.length
+      && h("a", { href: url("queues", TROUBLED) }, `And ${number(total - items.length)} more`)));
 }
 
 function overload({ node, clients }) {

@@ -16,4 +16,7 @@ export function changed(changes) {
   return url(view, { ...query, ...changes });
 }
 
+/** Change the URL without an entry in the history, and without an event. */
+export const rewrite = (to) => history.replaceState(null, "", to);
+
 export const reload = () => dispatchEvent(new Event("hashchange"));

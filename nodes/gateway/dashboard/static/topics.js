@@ -6,10 +6,10 @@ import * as ui from "./widgets.js";
 
 const TOPICS = [
   ui.text("Name", (row) => ui.name(row.name), "name"),
-  ui.field("Subscribers", "subscribers"),
+  ui.field("Subscribed clients", "subscribers"),
   ui.field("Published", "published"),
-  ui.field("Delivered", "delivered"),
-  ui.field("Dropped", "dropped", (count) => count && ui.badge(number(count), "bad")),
+  ui.field("Sent to clients", "delivered"),
+  ui.field("Dropped by nodes", "dropped", (count) => count && ui.badge(number(count), "bad")),
 ];
 
 export async function topics(parameters) {
@@ -19,7 +19,9 @@ export async function topics(parameters) {
   const content = [
     ui.heading("Topics", ui.input("search", query.search, "Search topics")),
     ui.warning(missing && `Topics may be missing. These nodes are silent, or have over 200: ${missing}.`),
-    ui.listing(TOPICS, page, query, "No topic has a subscriber."),
+    ui.listing(TOPICS, page, query, "No topic has a subscriber.", missing),
+    ui.note("A client counts once for all its subscriptions to a topic, and so does a node for all its "
+      + "HTTP subscribers. The nodes do not see what a subscriber drops from its own full buffer."),
   ];
   return { content };
 }

@@ -2,8 +2,10 @@
 
 import { call } from "./api.js";
 import { $, h } from "./dom.js";
-import { escaped, number } from "./format.js";
-import { changed, reload, url } from "./route.js";
+import { duration, escaped, number, time } from "./format.js";
+import { changed, reload, rewrite, url } from "./route.js";
+
+export const UNKNOWN = "Unknown: this node has no current view of the whole cluster.";
 
 export const card = (title, ...content) => h("section.card", h("h2", title), content);
 /** A hidden card keeps its place, so that a refresh does not move the focus in later ones. */
@@ -14,6 +16,13 @@ export const note = (text) => h("p.muted", text);
 export const warning = (text) => h("p.notice", text); // hidden while empty
 export const name = (text) => h("span.name", escaped(text || "–"));
 export const link = (view, name) => h("a.name", { href: url(view, { name }) }, name);
+
+/** A Unix time that lies ahead, and how far. */
+export function moment(at) {
+  const left = at - Date.now() / 1000;
+  return [time(at), at && h("small", left < 1 ? "now" : `in ${duration(left)}`)];
+}
+
 export const heading = (title, ...rest) =>
   h("div.heading", h("h1.name", title), h("div.actions", rest));
 
@@ -28,6 +37,7 @@ export function tiles(...items) {
 export const text = (label, cell, sort) => ({ label, cell, sort, style: "" });
 export const figure = (label, cell, sort) => ({ label, cell, sort, style: "figure" });
 export const field = (label, key, format = number) => figure(label, (row) => format(row[key]), key);
+export const buttons = (cell) => figure("Action", (row) => h("div.actions", cell(row)));
 
 /** With a `query`, the headers sort. */
 export function table(columns, rows, empty, query) {
@@ -47,14 +57,17 @@ function header({ label, sort, style }, query) {
     h("a", { href: changed({ sort, order, offset: 0 }) }, label));
 }
 
-export function pager({ offset, limit }, more, label, parameter = "offset") {
-  const go = (name, to, enabled) => h("button", {
-    disabled: !enabled,
-    onclick: () => location.assign(changed({ [parameter]: Math.max(0, to) })),
-  }, name);
-  const start = Number(offset);
+/** `previous` and `next` each return a URL, or are false if there is no such page. */
+export function turner(previous, next, label) {
+  const go = (name, to) => h("button", { disabled: !to, onclick: () => location.assign(to()) }, name);
   return h("div.actions.pager", h("span.muted", label),
-    (more || start > 0) && [go("Previous", start - limit, start), go("Next", start + limit, more)]);
+    (previous || next) && [go("Previous", previous), go("Next", next)]);
+}
+
+export function pager({ offset, limit }, more, label) {
+  const start = Number(offset);
+  const at = (to) => () => changed({ offset: Math.max(0, to) });
+  return turner(start > 0 && at(start - limit), more && at(start + limit), label);
 }
 
 /** The parameters of a listing, from those in the URL. */
@@ -62,22 +75,32 @@ export function listQuery({ search = "", sort, order = "desc", offset = 0 }, def
   return { search, sort: sort ?? defaultSort, order, offset, limit: 25 };
 }
 
-export function listing(columns, { items, total }, query, empty) {
+/** What an `incomplete` listing lacks may exist all the same. */
+export function listing(columns, { items, total }, query, empty, incomplete) {
   const end = Number(query.offset) + items.length;
   const range = `${number(end - items.length + 1)}–${number(end)} of ${number(total)}`;
-  const nothing = total ? "This page is past the end." : query.search ? "No name matches." : empty;
+  const none = incomplete ? UNKNOWN : query.search ? "No name matches." : empty;
+  const nothing = total ? "This page is past the end." : none;
   return h("section.card.listing",
     table(columns, items, nothing, query), pager(query, end < total, items.length > 0 && range));
 }
 
 let typing;
 
+// A field keeps its text while it has the focus, so Back and Forward take the focus away.
+addEventListener("popstate", () => {
+  clearTimeout(typing);
+  if (document.activeElement.matches("main input")) $("main").focus({ preventScroll: true });
+});
+
 /** A text field that is bound to a URL parameter. */
 export function input(parameter, value, label) {
   const oninput = ({ target }) => {
     clearTimeout(typing);
     typing = setTimeout(() => {
-      if (target.isConnected) location.replace(changed({ [parameter]: target.value, offset: 0 }));
+      if (!target.isConnected) return;
+      rewrite(changed({ [parameter]: target.value, offset: 0 }));
+      reload();
     }, 200);
   };
   return h("input", { type: "search", value, placeholder: label, "aria-label": label, oninput });

@@ -1,0 +1,117 @@
+// A queue's messages: the search for one, and the lists by state. Each function returns a card.
+
+import { call } from "./api.js";
+import { h } from "./dom.js";
+import { bytes, escaped, number, time } from "./format.js";
+import { paged } from "./pages.js";
+import { changed } from "./route.js";
+import * as ui from "./widgets.js";
+
+const PREVIEW_BYTES = 2048;
+const LISTED_BYTES = 2 ** 20;
+const PAGE = 10;
+
+const read = (name, query) => call("api/queue/messages", { name, limit: PAGE, ...query });
+
+/** The text of a body, with what else a put has said about it. */
+export function body({ body, binary, size, headers, key, group, priority }, remark) {
+  const facts = [
+    size != null && bytes(size), binary && "base64",
+    key && `key ${key}`, group && `group ${group}`, priority && `priority ${priority}`,
+    ...Object.entries(headers).map((pair) => pair.join(": ")),
+  ];
+  return [h("pre", body), h("small.name", escaped(facts.filter(Boolean).join(" · "))), remark];
+}
+
+const open = (label, { id }) => h("a", { href: changed({ find: id }), onclick: () => scrollTo(0, 0) }, label);
+
+const preview = (message) =>
+  body(message, message.size > PREVIEW_BYTES && h("small", "Cut at 2 KiB. ", open("Show all", message)));
+
+function lastFailure({ failure, reason }) {
+  if (!failure) return ui.name(reason);
+  const { type, text, worker, at } = failure;
+  return [
+    ui.name(text ? `${type}: ${text}` : type),
+    h("small.name", time(at), worker && ` on ${escaped(worker)}`),
+    reason && !reason.includes(text || type) && h("small.name", escaped(reason)),
+  ];
+}
+
+const ID = ui.text("Id", (message) => open(message.id, message));
+const BODY = ui.text("Body", preview);
+const DUE = ui.field("Due", "due_at", ui.moment);
+const ENQUEUED = ui.field("Enqueued", "enqueued_at", time);
+const ATTEMPTS = [ui.field("Deliveries", "deliveries"), ui.text("Last failure", lastFailure)];
+const COLUMNS = [ID, BODY, ENQUEUED, ...ATTEMPTS];
+
+/** A node of the previous release reports no state, so the list supplies it. */
+function rows(columns, page, buttons, state, empty) {
+  const action = ui.buttons((message) => buttons.ofMessage({ ...message, state: message.state || state }));
+  return [ui.table([...columns, action], page.items, page.error ?? empty), page.pager];
+}
+
+/** The jobs that have `text` as their id or key. A pasted text may have spaces around it. */
+async function lookUp(name, text) {
+  const trimmed = text.trim();
+  const queries = [...new Set([text, trimmed])].map((key) => ({ key, started: true }));
+  if (/^[1-9]\d{0,17}$/.test(trimmed)) queries.unshift({ id: trimmed });
+  const pages = await Promise.all(queries.map((query) => read(name, { ...query, full: true })));
+  return [...new Map(pages.flatMap((page) => page.items).map((job) => [job.id, job])).values()];
+}
+
+export async function found({ name }, buttons, text) {
+  if (!text.trim()) return ui.cardIf(false);
+  const page = await lookUp(name, text).then(
+    (items) => ({ items }), ({ message }) => ({ items: [], error: `Cannot search: ${message}.` }));
+  const columns = [
+    ui.text("Id", (job) => [job.id, h("small", ui.badge(job.state, job.state === "dead" ? "bad" : ""))]),
+    ui.text("Body", body), DUE, ENQUEUED, ...ATTEMPTS,
+  ];
+  const nothing = "No job has this id or key. A finished job is gone, and a dead letter has no key.";
+  return h("section.card.found", h("h2", "Search result"), rows(columns, page, buttons, "", nothing));
+}
+
+export async function delayed(stats, buttons) {
+  if (!stats.delayed) return ui.cardIf(false);
+  const page = await paged("delayed", (after) => read(stats.name, { delayed: true, after }));
+  return ui.card("Delayed jobs, soonest first",
+    rows([ID, BODY, DUE, ...ATTEMPTS], page, buttons, "delayed", "No job is delayed."));
+}
+
+export async function dead({ name }, buttons) {
+  let order = "newest first";
+  const page = await paged("dead", (after) =>
+    read(name, { dead: true, newest: true, after }).catch((error) => {
+      if (error.code !== "Unsupported") throw error;
+      order = "oldest first until the upgrade is finished";
+      return read(name, { dead: true, after });
+    }));
+  return ui.card(`Dead letters, ${order}`, rows(COLUMNS, page, buttons, "dead", "No dead letters."));
+}
+
+/** A list that has offsets in place of cursors, and so cannot reach all of its `total`. */
+async function fromStart(parameter, stats, query, total) {
+  const page = await paged(parameter, async (offset = 0) => {
+    const { items, more } = await read(stats.name, { ...query, offset });
+    const end = Number(offset) + items.length;
+    return { items, end, next: more && end };
+  });
+  // A short list of small messages is whole, even if it has shrunk since `total` was read.
+  const mayBeCut = page.end > PAGE || stats.bytes > LISTED_BYTES;
+  const cut = mayBeCut && page.items.length > 0 && !page.next && page.end < total;
+  return [page, ui.note(cut && `This list ends after ${number(page.end)} of ${number(total)}. `
+    + "It reaches only the first 1,000 messages, or 1 MiB. Find a later one by its id or key.")];
+}
+
+export async function retrying(stats, buttons) {
+  const [page, cut] = await fromStart("retried", stats, { retrying: true }, stats.retrying);
+  return ui.cardIf(page.items.length || page.error, "Being retried", rows(COLUMNS, page, buttons), cut);
+}
+
+export async function ready(stats, buttons) {
+  const [page, cut] = await fromStart("next", stats, {}, stats.ready - stats.held);
+  const empty = stats.ready ? "The ready messages cannot be delivered yet." : "No message is ready.";
+  return ui.card("Next messages", rows(COLUMNS, page, buttons, "ready", empty), cut,
+    ui.note(page.items.length > 0 && stats.held > 0 && `Not listed: ${number(stats.held)} that cannot be delivered yet.`));
+}
