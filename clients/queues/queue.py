@@ -473,19 +473,25 @@ class AsyncQueue(Named):
         return await self._peek(n, False)
 
     async def find(
-        self, id: str | None = None, *, key: str | None = None, started: bool = False
+        self,
+        id: str | None = None,
+        *,
+        key: str | None = None,
+        started: bool = False,
+        before: str | None = None,
     ) -> PeekedMessage | None:
         """Return the message with this id, in any state, or None if there is none.
 
         `find(key=…)` returns the message with that key whose first delivery has not begun. With
-        `started`, it returns the newest with that key that is not dead.
+        `started`, it returns the newest with that key that is not dead. Pass that message's id as
+        `before` to get the next older one.
         """
         if (id is None) == (key is None):
             raise TypeError("find takes either an id, or key=")
         query = Peek(self.name, id=_parse_after(id), key=check_key(key))
         if not (query.id or query.key):
             return None
-        query = replace(query, started=check_flag("started", started))
+        query = replace(query, started=check_flag("started", started), after=_parse_after(before))
         return next(iter(await self._peeked(query)), None)
 
     async def delayed(

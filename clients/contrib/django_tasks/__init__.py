@@ -1,5 +1,6 @@
 """A backend for `django.tasks`, and an app with the command `coterie_worker`."""
 
 from .backend import CoterieBackend
+from .snooze import Snooze
 
-__all__ = ["CoterieBackend"]
+__all__ = ["CoterieBackend", "Snooze"]

@@ -1,66 +1,50 @@
-"""Finds out whether a task has become a dead letter, or was redriven, unknown to its record.
+"""Finds the dead letter of a task that no worker of its backend has seen die.
 
-No worker of the backend sees a redrive, or a death because the last lease has expired or another
-framework's worker has given up on the message. So whoever reads the result asks the queue.
+That happens if the last lease expires, or if a worker of another alias or framework gives up on the
+message. A dead letter has no key, so one whose task has no record can only be searched for.
 """
 
 from __future__ import annotations
 
 import time
-from datetime import datetime
 
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
-from ..workers.unclaimed import UNCLAIMED_S
-from .records import Record
+from .records import Record, time_text
 
 PAGE = 1_000
+UNSEEN_CAUSES = ("lease expired", "rejected: DecodeError", "rejected: OtherBackend", "other")
+"""A queue with none of these causes is not searched. A task that fails gets a record."""
 
 
 class WorkerLost(Exception):
     """No worker has finished a task, most likely because it ended those that ran it."""
 
 
-def dead_letter_of(record: Record, queue: Queue) -> PeekedMessage | None:
-    """A task's message is known once it has started. Only a long overdue task is searched for."""
-    if (message := _own_message(record, queue)) is not None:
-        return message if message.state == "dead" else None
-    if _idle_s(record) < UNCLAIMED_S:
+def search_dead_letters(task_id: str, queue: Queue) -> PeekedMessage | None:
+    if queue.dead_causes().keys().isdisjoint(UNSEEN_CAUSES):
         return None
     after = None
     while page := queue.dead_letters(PAGE, after=after):
         for letter in page:
-            if _belongs_to(record, letter):
+            if is_message_of(task_id, letter):
                 return letter
         after = page[-1].id
     return None
 
 
-def was_redriven(record: Record, queue: Queue) -> bool:
-    """Whether the message of a failed task is in its queue, and is no dead letter."""
-    message = _own_message(record, queue)
-    return message is not None and message.state != "dead"
+def is_message_of(task_id: str, message: PeekedMessage) -> bool:
+    if task_id.encode() not in message.body:  # This is far cheaper than decoding.
+        return False
+    found = Record.decode_if_task(message.body)
+    return found is not None and found.id == task_id
+
+
+def died_at(letter: PeekedMessage) -> float:
+    return letter.failure.at if letter.failure else time.time()
 
 
 def mark_dead(record: Record, letter: PeekedMessage) -> None:
-    died_at = letter.failure.at if letter.failure else time.time()
-    record.status = "FAILED"
-    zone = datetime.fromisoformat(record.times["enqueued_at"]).tzinfo  # None without `USE_TZ`
-    record.times["finished_at"] = datetime.fromtimestamp(died_at, zone).isoformat()
+    record.status, record.message_id = "FAILED", letter.id
+    record.times["finished_at"] = time_text(died_at(letter))
     record.add_error(WorkerLost(letter.reason))
-
-
-def _own_message(record: Record, queue: Queue) -> PeekedMessage | None:
-    return queue.find(record.message_id) if record.message_id else None
-
-
-def _belongs_to(record: Record, letter: PeekedMessage) -> bool:
-    if record.id.encode() not in letter.body:  # This is far cheaper than decoding.
-        return False
-    found = Record.decode_if_task(letter.body)
-    return found is not None and found.id == record.id
-
-
-def _idle_s(record: Record) -> float:
-    times = filter(None, (record.run_after, *record.times.values()))
-    return time.time() - max(datetime.fromisoformat(one).timestamp() for one in times)

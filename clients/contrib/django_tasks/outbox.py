@@ -16,10 +16,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from django import db  # type: ignore[import-untyped]
@@ -27,8 +27,9 @@ from django.db import transaction  # type: ignore[import-untyped]
 
 from ..workers.jobs import describe
 from ..workers.waiting import OUTAGE_ERRORS, Patience
+from . import ids
 from .records import Record
-from .table import TABLE, Row, Table, in_transaction, may_have_table
+from .table import TABLE, Row, Table, in_transaction, is_installed, may_have_table
 
 FIRST_WAIT_S, WAIT_MAX_S = 5.0, 300.0
 """How long workers leave a row to its last sender. The wait doubles with each attempt."""
@@ -40,14 +41,14 @@ DATABASE_PAUSE_S = 30.0
 logger = logging.getLogger("coterie.workers")
 
 
-def new_id(*, is_in_outbox: bool) -> str:
-    """Return a task's id. It is a UUID, whose version says whether the task may have a row."""
-    text = uuid.uuid4().hex
-    return f"{text[:12]}8{text[13:]}" if is_in_outbox else text
+class Sending(NamedTuple):
+    """The calls that reach the cluster."""
 
-
-def _may_have_row(task_id: str) -> bool:
-    return len(task_id) == 32 and task_id[12] == "8"
+    row: Callable[[Record, bool], None]
+    """Gets a row's task, and whether this is the first attempt to send it."""
+    without_row: Callable[[Record], object]
+    move: Callable[[Record], None]
+    """Gives the message of a sent task that record's time."""
 
 
 @dataclass
@@ -58,6 +59,7 @@ class Pending:
     databases: list[str]
     """Those that have its row."""
     uncommitted: set[str]
+    is_cancelled: bool = False
 
 
 _pending: WeakValueDictionary[str, Pending] = WeakValueDictionary()
@@ -65,19 +67,11 @@ _pending: WeakValueDictionary[str, Pending] = WeakValueDictionary()
 
 
 class Outbox:
-    """One backend's rows in all databases.
+    """One backend's rows in all databases."""
 
-    `send(record, is_first)` gives a row's task to the cluster, and `send_once` a task without one.
-    """
-
-    def __init__(
-        self,
-        backend: str,
-        send: Callable[[Record, bool], None],
-        send_once: Callable[[Record], None],
-    ) -> None:
+    def __init__(self, backend: str, sending: Sending) -> None:
         self._backend = backend
-        self._send, self._send_once = send, send_once
+        self._sending = sending
         self._paused_until = -math.inf
         self._skipped_until: dict[str, float] = {}
 
@@ -103,39 +97,65 @@ class Outbox:
         if pending.uncommitted:
             return
         _pending.pop(pending.record.id, None)
+        if pending.is_cancelled:
+            return
         if not pending.databases:
-            self._send_once(pending.record)
+            self._sending.without_row(pending.record)
         elif time.monotonic() >= self._paused_until:
-            self._try_to_send(pending.record, pending.databases)
+            self._try_to_send(pending.record.id, pending.databases)
 
-    def _try_to_send(self, record: Record, databases: list[str]) -> None:
+    def _try_to_send(self, task_id: str, databases: list[str]) -> None:
         """Raises nothing, because the caller's transaction has succeeded."""
         try:
             # Django keeps the callback after `savepoint_rollback`, which removes the row.
-            if self._has_all_rows(record.id, databases):
-                self._send(record, True)
-                self._delete(record.id, databases)
+            self._send(task_id, databases, Patience(), is_first=True)
         except Exception as error:
             if isinstance(error, OUTAGE_ERRORS):
                 self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
-            logger.warning("A worker will send task %s: %s", record.id, describe(error))
+            logger.warning("A worker will send task %s: %s", task_id, describe(error))
 
     def find_uncommitted(self, task_id: str) -> Record | None:
         """Return a task of one of this thread's open transactions."""
         pending = _pending.get(task_id)
         if pending is None or not pending.uncommitted.intersection(in_transaction()):
             return None
-        return pending.record if self._has_all_rows(task_id, pending.databases) else None
+        if pending.databases:
+            return self._read(task_id, pending.databases)
+        return None if pending.is_cancelled else pending.record
 
     def find(self, task_id: str) -> Record | None:
         """Return a task that waits in a table. Most other ids cause no query."""
-        if not _may_have_row(task_id):
-            return None
-        for table in self._all_tables():
+        databases = self._databases_of(task_id)
+        return self._read(task_id, databases) if databases else None
+
+    def ids_with_key(self, queue_name: str, message_key: str) -> list[str]:
+        """The tasks that this thread can see in the outbox, and that have this key."""
+        ending = ids.queue_tag(queue_name) + message_key
+        found = [one for one in list(_pending) if one.endswith(ending)]
+        if is_installed():
+            for table in self._all_tables():
+                found += table.ids_ending_with(ending) if table.exists() else ()
+        return list(dict.fromkeys(found))
+
+    def remove(self, task_id: str) -> None:
+        """Delete a task's rows. In a transaction, a rollback brings them back."""
+        if (pending := _pending.get(task_id)) is not None and not pending.databases:
+            pending.is_cancelled = True
+        else:
+            self._delete(task_id, self._databases_of(task_id))
+
+    def update(self, record: Record) -> None:
+        if (pending := _pending.get(record.id)) is not None and not pending.databases:
+            pending.record = record
+        else:
+            for table in self._tables(self._databases_of(record.id)):
+                table.update(record.id, record.encode())
+
+    def _databases_of(self, task_id: str) -> list[str]:
+        for table in self._all_tables() if ids.may_have_row(task_id) else ():
             if table.exists() and (found := table.read(task_id)):
-                body, databases = found
-                return Record.decode(body) if self._has_all_rows(task_id, databases) else None
-        return None
+                return found[1]
+        return []
 
     def send_leftovers(self, patience: Patience, everything: bool) -> int:
         """Send the rows that are due, or all rows, and return their count."""
@@ -170,10 +190,7 @@ class Outbox:
         try:
             for one in self._tables(row.databases):
                 one.use_autocommit()
-            found = table.read(row.task_id)
-            if found and self._has_all_rows(row.task_id, row.databases):
-                patience.call(partial(self._send, Record.decode(found[0]), False))
-                self._delete(row.task_id, row.databases)
+            if self._send(row.task_id, row.databases, patience, is_first=False):
                 return True
             if table.has_outlived_transactions(row):
                 table.delete(row.task_id)
@@ -184,8 +201,25 @@ class Outbox:
             table.note_error(row, describe(error))
         return False
 
-    def _has_all_rows(self, task_id: str, databases: list[str]) -> bool:
-        return all(table.has(task_id) for table in self._tables(databases))
+    def _send(
+        self, task_id: str, databases: list[str], patience: Patience, *, is_first: bool
+    ) -> bool:
+        """Send a task and delete its rows. Return False if it lacks one of them."""
+        if (record := self._read(task_id, databases)) is None:
+            return False
+        patience.call(partial(self._sending.row, record, is_first))
+        # Whoever has rescheduled the row meanwhile may have found no message yet.
+        if (latest := self._read(task_id, databases)) and latest.run_after != record.run_after:
+            patience.call(partial(self._sending.move, latest))
+        self._delete(task_id, databases)
+        return True
+
+    def _read(self, task_id: str, databases: list[str]) -> Record | None:
+        """Return None unless each of the databases has the task's row."""
+        first, *others = self._tables(databases)
+        found = first.read(task_id)
+        has_all = all(table.has(task_id) for table in others)
+        return Record.decode(found[0]) if found and has_all else None
 
     def _delete(self, task_id: str, databases: list[str]) -> None:
         for table in self._tables(databases):

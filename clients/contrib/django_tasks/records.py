@@ -4,28 +4,67 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import time
 import traceback
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, Literal
 
 from asgiref.sync import sync_to_async
+from django.conf import settings  # type: ignore[import-untyped]
 from django.utils.module_loading import import_string  # type: ignore[import-untyped]
 
-from .api import BaseTask, TaskError, tasks
+from ..workers.jobs import DELAY_MAX_S
+from .api import BaseTask, InvalidTask, TaskError, normalize_json, tasks
 
+COPIES = "tasks.retries"
+"""The cache of the retries' copies."""
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 TRACEBACKS_MAX = 10
 TRACEBACK_CHARACTERS = 10_000
 RECORD_BYTES_MAX = 1 << 20
+RESERVE_BYTES = 700
+"""A task that starts keeps room for a small result, so it can finish in a cache that is full."""
+_ALWAYS = ("id", "priority", "run_after", "args", "kwargs", "value")
+"""The fields whose empty values are no defaults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task(BaseTask):  # type: ignore[misc]
-    """Adds the arguments of `@task` that override the backend's `RETRIES` and `TIME_LIMIT`."""
+    """Adds keys and groups, and overrides of the backend's `RETRIES` and `TIME_LIMIT`."""
 
     retries: int | None = None
     time_limit: float | None = None
+    key: str | None = None
+    if_exists: Literal["keep", "replace"] = "keep"
+    group: str | None = None
+
+    def using(
+        self,
+        *,
+        key: str | None = None,
+        if_exists: Literal["keep", "replace"] | None = None,
+        group: str | None = None,
+        **djangos: Any,
+    ) -> Task:
+        """Return a task with other options. It takes those of Django, and these:
+
+        Args:
+            key: At most one task of this function waits for each key.
+            if_exists: If one waits, "keep" enqueues nothing, and "replace" cancels that one.
+            group: Groups take turns, and each runs up to `GROUP_CONCURRENCY` tasks at once.
+        """
+        task: Task = BaseTask.using(self, **djangos)
+        own = {"key": key, "if_exists": if_exists, "group": group}
+        changes: dict[str, Any] = {name: one for name, one in own.items() if one is not None}
+        return dataclasses.replace(task, **changes) if changes else task
+
+    def cancel(self) -> bool:
+        """Cancel the waiting task with this function and key. Return False if there is none."""
+        return bool(self.get_backend().cancel_key(self))
+
+    async def acancel(self) -> bool:
+        return await sync_to_async(self.cancel)()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,11 +80,25 @@ class TaskResult(tasks.TaskResult):  # type: ignore[misc]
 
     def refresh(self) -> None:
         latest = self.task.get_backend().get_result(self.id)
-        for name in ("status", "errors", "worker_ids", "value", *TIMES):
+        for name in ("task", "status", "errors", "worker_ids", "value", *TIMES):
             object.__setattr__(self, name, getattr(latest, name))
 
     async def arefresh(self) -> None:
         await sync_to_async(self.refresh)()
+
+    def cancel(self) -> bool:
+        """Delete the task and this result. Return False if the task no longer waits."""
+        return bool(self.task.get_backend().cancel(self.id))
+
+    async def acancel(self) -> bool:
+        return await sync_to_async(self.cancel)()
+
+    def reschedule(self, run_after: datetime) -> bool:
+        """Give the task a new time. Return False if it no longer waits."""
+        return bool(self.task.get_backend().reschedule(self.id, run_after))
+
+    async def areschedule(self, run_after: datetime) -> bool:
+        return await sync_to_async(self.reschedule)(run_after)
 
 
 @dataclass(kw_only=True)
@@ -72,9 +125,33 @@ class Record:
     """Differs between the messages of a task that the outbox has sent twice."""
     message_id: str = ""
     deliveries: int = 0
-    """The latest attempt's message, and how often that had been delivered."""
+    token: int = 0
+    """The latest attempt's message, how often that had been delivered, and its lease."""
     uncounted_errors: int = 0
     """How many errors use up no retry, such as those from before a redrive."""
+    key: str = ""
+    replaces: bool = False
+    group: str = ""
+
+    @classmethod
+    def of(cls, task: Any, args: Any, kwargs: Any, task_id: str, backend: str) -> Record:
+        """The record of a call. A task that was defined for another backend has fewer options."""
+        key, replaces = getattr(task, "key", None), getattr(task, "if_exists", "") == "replace"
+        if replaces and not key:
+            raise InvalidTask("if_exists='replace' needs a key; pass one to using()")
+        return cls(
+            id=task_id,
+            path=task.module_path,
+            queue_name=task.queue_name,
+            priority=int(task.priority),
+            run_after=task.run_after and task.run_after.isoformat(),
+            args=normalize_json(args),
+            kwargs=normalize_json(kwargs),
+            backend=backend,
+            key=key or "",
+            replaces=replaces,
+            group=getattr(task, "group", None) or "",
+        )
 
     @classmethod
     def decode(cls, data: bytes) -> Record:
@@ -91,7 +168,23 @@ class Record:
             return None
 
     def encode(self) -> bytes:
-        return json.dumps(vars(self), ensure_ascii=False).encode(errors="surrogatepass")
+        """Omits the fields that have their defaults, to keep a backlog small."""
+        values = {name: one for name, one in vars(self).items() if one or name in _ALWAYS}
+        text = json.dumps(values, ensure_ascii=False, separators=(",", ":"))
+        return text.encode(errors="surrogatepass")
+
+    def reserve_room(self) -> None:
+        self.reserved_bytes = len(self.encode()) + RESERVE_BYTES
+
+    def seconds_until_due(self) -> float:
+        return max(_timestamp(self.run_after) - time.time(), 0) if self.run_after else 0
+
+    @property
+    def is_beyond_longest_delay(self) -> bool:
+        """Whether `run_after` was further away than a queue can delay a message."""
+        if not self.run_after:
+            return False
+        return _timestamp(self.run_after) - _timestamp(self.times["enqueued_at"]) > DELAY_MAX_S
 
     def is_for(self, backend: str) -> bool:
         return self.backend in ("", backend)
@@ -138,6 +231,9 @@ class Record:
         task = task.using(
             priority=self.priority, queue_name=self.queue_name, run_after=run_after, backend=backend
         )
+        if isinstance(task, Task) and (self.key or self.group):
+            if_exists: Any = "replace" if self.replaces else "keep"
+            task = task.using(key=self.key or None, if_exists=if_exists, group=self.group or None)
         errors = [TaskError(exception_class_path=one, traceback=text) for one, text in self.errors]
         fields = {name: _parse(self.times.get(name)) for name in TIMES}
         return TaskResult(
@@ -154,5 +250,14 @@ class Record:
         )
 
 
-def _parse(time: str | None) -> datetime | None:
-    return None if time is None else datetime.fromisoformat(time)
+def time_text(timestamp: float) -> str:
+    """A Unix time as `timezone.now()` would give it."""
+    return datetime.fromtimestamp(timestamp, UTC if settings.USE_TZ else None).isoformat()
+
+
+def _timestamp(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+def _parse(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)

@@ -13,8 +13,11 @@ from django import db  # type: ignore[import-untyped]
 
 from ...errors import CoterieError, Empty, StaleLease
 from ...queues.consumer import Consumer
-from ..workers.jobs import Source
+from ..workers.jobs import Source, describe
 from ..workers.waiting import OUTAGE_ERRORS, WORKER, in_thread, logger
+from .options import limits_of
+from .records import COPIES
+from .schedules import RENEW_S, Schedules
 from .selection import Selection
 from .worker import Worker
 
@@ -30,6 +33,7 @@ class Runner:
         self,
         worker: Worker,
         selection: Selection,
+        schedules: Schedules,
         threads: int,
         announce: Callable[[list[str]], None],
     ) -> None:
@@ -37,6 +41,7 @@ class Runner:
         """A signal handler may set it. The running tasks then finish."""
         self._worker = worker
         self._selection = selection
+        self._schedules = schedules
         self._threads = threads
         self._announce = announce
         self._sources: dict[str, Source] = {}
@@ -46,6 +51,7 @@ class Runner:
         consumers: dict[Consumer, Future[None]] = {}
         has_ended = threading.Event()
         in_thread(partial(self._send_leftovers, has_ended))
+        in_thread(partial(self._keep_schedules, has_ended))
         look_at = 0.0
         try:
             while self._goes_on() and not any(end.done() for end in consumers.values()):
@@ -83,10 +89,11 @@ class Runner:
         return not (self.is_stopped or self._worker.is_spent.is_set())
 
     def _open_new_queues(self) -> list[Source]:
-        site = self._worker.backend.site
+        backend = self._worker.backend
         names = [name for name in self._selection.names if name not in self._sources]
         for name in names:
-            self._sources[name] = WORKER.call(partial(Source, site, name, "tasks.retries"))
+            limits = limits_of(backend.options, name)
+            self._sources[name] = WORKER.call(partial(Source, backend.site, name, COPIES, **limits))
         if names:
             self._announce(names)
         return [self._sources[name] for name in names]
@@ -106,6 +113,15 @@ class Runner:
             except Exception:
                 logger.exception("The outbox was not sent, and will be tried again")
             has_ended.wait(LOOK_EVERY_S)
+
+    def _keep_schedules(self, has_ended: threading.Event) -> None:
+        while not has_ended.is_set():
+            for name in list(self._selection.names):
+                try:
+                    self._schedules.apply(self._worker.backend.site, name)
+                except Exception as error:
+                    logger.error("The schedules of %r were not updated: %s", name, describe(error))
+            has_ended.wait(RENEW_S)
 
     def _help(self) -> None:
         try:

@@ -13,17 +13,24 @@ PEEKED = 20
 
 
 class Selection:
-    """Raises ValueError for a name that the backend's `QUEUES` lacks, or if nothing is left."""
+    """Raises ValueError for a name that the backend's `QUEUES` lacks, or if nothing is left.
+
+    `scheduled` are the queues of periodic tasks, which get no task until a worker runs them.
+    """
 
     def __init__(
-        self, backend: CoterieBackend, wanted: Collection[str], excluded: Collection[str]
+        self,
+        backend: CoterieBackend,
+        wanted: Collection[str],
+        excluded: Collection[str],
+        scheduled: Collection[str],
     ) -> None:
         known, listed = set(backend.queues), set(wanted) - {ALL}
         if known and not known.issuperset({*listed, *excluded}):
             raise ValueError(f"a queue must be one of {', '.join(sorted(known))}")
         wants_all = ALL in wanted or not wanted
         if wants_all:
-            listed |= known or {"default"}
+            listed |= known or {"default", *scheduled}
         self.is_open = wants_all and not known
         """Whether tasks may have any queue's name, so that `discover` finds more."""
         self.names = sorted(listed - set(excluded))

@@ -51,8 +51,12 @@ def may_have_table(database: str) -> bool:
     return bool(db.router.allow_migrate_model(database, _model()))
 
 
+def is_installed() -> bool:
+    return bool(apps.is_installed(App.name))
+
+
 def _model() -> Any:
-    if not apps.is_installed(App.name):
+    if not is_installed():
         raise InvalidTaskBackend(
             f"a task that is enqueued in a transaction needs the table {TABLE}; "
             f"add {App.name!r} to INSTALLED_APPS, and run: python manage.py migrate"
@@ -104,6 +108,12 @@ class Table:
         for body, databases in self._rows.filter(task_id=task_id).values_list("body", "databases"):
             return bytes(body), databases
         return None
+
+    def ids_ending_with(self, ending: str) -> list[str]:
+        return list(self._rows.filter(task_id__endswith=ending).values_list("task_id", flat=True))
+
+    def update(self, task_id: str, body: bytes) -> None:
+        self._rows.filter(task_id=task_id).update(body=body)
 
     def delete(self, task_id: str) -> None:
         column = self._connection.ops.quote_name("database")

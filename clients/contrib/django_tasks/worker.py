@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import threading
+import time
 from concurrent import futures
+from functools import partial
 from typing import Any
 
 from django.utils import timezone  # type: ignore[import-untyped]
@@ -13,16 +16,22 @@ from ...errors import CoterieError, Full, TooLarge
 from ...queues.jitter import with_jitter
 from ...queues.message import Message
 from ...queues.time_limit import CLEANUP_S, TimeLimit
-from ..workers.jobs import Job, Put, Source, describe
+from ..workers.jobs import DELAY_MAX_S, Job, Source, describe
 from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
 from .api import normalize_json
-from .backend import CoterieBackend, seconds_until_due
+from .backend import CoterieBackend
 from .deaths import WorkerLost
 from .event_loop import SharedLoop
 from .records import Record
+from .schedules import as_run
+from .sender import put_of
+from .snooze import Snooze
 from .task_thread import TaskThread
 
 RETRY_DELAY_MAX_S = 3_600
+START_WAIT_S = 5.0
+"""How long a task waits for room for its record, first in the worker and then in its queue."""
+DAY_S = 86_400
 
 
 class Worker:
@@ -58,23 +67,21 @@ class Worker:
         job.load()
         try:
             record = Record.decode(job.body)
-            delay_s = seconds_until_due(record)
+            as_run(record, message)
+            delay_s = _remaining_delay_s(record, message)
         except Exception as error:
             job.pass_on(f"DecodeError: {describe(error)}")
             return
         if not record.is_for(self.backend.alias):
             job.pass_on(f"OtherBackend: the task needs a worker with --backend {record.backend}")
             return
-        stored = self.backend.find(record.id) if self.backend.supports_get_result else None
-        if (stored and stored.status == "SUCCESSFUL") or self.backend.is_duplicate(record):
+        if self.backend.is_duplicate(record):
             job.ack()
-        elif delay_s > 1:
-            job.retry(Put.of(job.body, delay_s, record.priority))
+        elif delay_s:
+            job.release(delay_s)
         elif not job.may_start():
             job.release()
         else:
-            if stored:
-                record.take_history(stored)
             self._start(job, record)
 
     def _start(self, job: Job, record: Record) -> None:
@@ -82,7 +89,7 @@ class Worker:
         try:
             task = record.to_result(self.backend.alias).task
         except Exception as error:
-            if not job.pass_on(describe(error)):
+            if not job.pass_on(describe(error)) and self._load_history(job, record):
                 record.add_error(error)
                 with contextlib.suppress(Full, TooLarge):
                     self._store_end(record, "FAILED", room_s=0)
@@ -95,7 +102,10 @@ class Worker:
             type(self.backend), self._loop, limit_s, in_transaction=self._in_transaction
         )
         with contextlib.closing(thread):
-            self._attempt(job, record, thread, retries=self._option(task, "retries"))
+            if lost := _lost(job, record):
+                self._fail_unstarted(job, record, lost, thread)
+            elif started := self._store_start(job, record):
+                self._attempt(job, started, thread, retries=self._option(task, "retries"))
         if thread.limit is not None and thread.limit.abandoned:
             with self._mutex:
                 self._exceeded.append(thread.limit)
@@ -111,22 +121,18 @@ class Worker:
 
     def _option(self, task: Any, name: str) -> float:
         own = getattr(task, name, None)
-        return self.backend.numbers[name.upper()] if own is None else float(own)
+        return float(self.backend.options[name.upper()] if own is None else own)
 
     def _attempt(self, job: Job, record: Record, thread: TaskThread, retries: float) -> None:
         """Run the task and settle its job."""
-        may_retry = False
+        may_retry = record.failures < retries
         try:
-            _refuse_if_lost(job, record)
-            self._store_start(job, record)
-            if not job.may_start():  # The write may have waited out an outage.
-                job.release()
-                return
-            may_retry = record.failures < retries
             value = thread.call(record.to_result(self.backend.alias))
             may_retry = False  # Its work is done, whatever becomes of its value.
             record.value = normalize_json(value)
             self._store_end(record, "SUCCESSFUL", ROOM_WAIT_S)
+        except Snooze as snooze:
+            self._snooze(job, record, snooze.seconds)
         except BaseException as error:
             record.value = None
             record.add_error(error)
@@ -140,15 +146,20 @@ class Worker:
             job.ack()
 
     def _retry(self, job: Job, record: Record, error: BaseException) -> None:
-        record.status = "READY"
-        first_s = self.backend.numbers["RETRY_DELAY"]
+        first_s = self.backend.options["RETRY_DELAY"]
         doubled_s = first_s * 2 ** min(record.failures - 1, 30)
         delay_s = with_jitter(max(first_s, min(doubled_s, RETRY_DELAY_MAX_S)), job.message.token)
         text = "Task %s (%s) runs again in %.1f s"
         logger.warning(text, record.id, record.path, delay_s, exc_info=error)
-        with contextlib.suppress(Full, TooLarge):
-            self.backend.store(record, WORKER, delay_s)
-        job.retry(Put.of(record.encode(), delay_s, record.priority), describe(error))
+        self._store_wait(record, delay_s)
+        # Under the task's own key, another task that waits would take the copy's place.
+        job.retry(put_of(record, delay_s, key=record.id), describe(error))
+
+    def _snooze(self, job: Job, record: Record, delay_s: float) -> None:
+        record.worker_ids.pop()
+        logger.info("Task %s (%s) snoozes for %.1f s", record.id, record.path, delay_s)
+        self._store_wait(record, delay_s)
+        job.release(delay_s)
 
     def _fail(self, job: Job, record: Record, error: BaseException, thread: TaskThread) -> None:
         logger.error("Task %s (%s) has failed", record.id, record.path, exc_info=error)
@@ -159,29 +170,78 @@ class Worker:
         finally:
             thread.finish(record.to_result(self.backend.alias), error)
 
-    def _store_start(self, job: Job, record: Record) -> None:
-        record.status = "RUNNING"
+    def _fail_unstarted(
+        self, job: Job, record: Record, error: Exception, thread: TaskThread
+    ) -> None:
+        if self._load_history(job, record):
+            record.add_error(error)
+            self._fail(job, record, error, thread)
+        else:
+            job.ack()
+
+    def _load_history(self, job: Job, record: Record) -> bool:
+        """Add the stored attempts to a task that will not run. Return False if one succeeded."""
         record.message_id = job.message.id
-        record.deliveries = job.message.deliveries
+        if stored := WORKER.call(partial(self.backend.store.read, record.id)):
+            record.take_history(stored)
+        return not stored or stored.status != "SUCCESSFUL"
+
+    def _store_start(self, job: Job, record: Record) -> Record | None:
+        """Return the record of a new attempt, or settle the job and return None."""
+        start = partial(self.backend.store.start, record.id, partial(self._started, job, record))
+        try:
+            started = Patience(True, START_WAIT_S).call(start)
+        except Full:
+            job.release(START_WAIT_S)
+            return None
+        if started is None:
+            job.ack()
+        elif not job.may_start():  # The write may have waited out an outage.
+            job.release()
+            return None
+        return started
+
+    def _started(self, job: Job, body: Record, stored: Record | None) -> Record:
+        record, message = copy.copy(body), job.message
+        record.times, record.errors = dict(body.times), list(body.errors)
+        if stored:
+            record.take_history(stored)
+        record.status = "RUNNING"
+        record.message_id, record.token = message.id, message.token
+        record.deliveries = message.deliveries
         record.times["last_attempted_at"] = timezone.now().isoformat()
         record.times.setdefault("started_at", record.times["last_attempted_at"])
-        record.worker_ids.append(self.backend.site.client.name)
+        record.worker_ids = [*record.worker_ids, self.backend.site.client.name]
+        return record
+
+    def _store_wait(self, record: Record, delay_s: float) -> None:
+        record.status = "READY"
         with contextlib.suppress(Full, TooLarge):
-            self.backend.store(record, WORKER)
+            WORKER.call(partial(self.backend.store.write, record, delay_s))
 
     def _store_end(self, record: Record, status: str, room_s: float) -> None:
         record.status = status
         record.times["finished_at"] = timezone.now().isoformat()
+        write = partial(self.backend.store.write, record)
         try:
-            self.backend.store(record, WORKER)
+            WORKER.call(write)
         except Full:
             record.drop_tracebacks()
-            self.backend.store(record, Patience(True, room_s))
+            Patience(True, room_s).call(write)
 
 
-def _refuse_if_lost(job: Job, record: Record) -> None:
+def _remaining_delay_s(record: Record, message: Message) -> float:
+    """What is left of a wait that is too long for one delay. Any other task that comes before its
+    `run_after` was rescheduled."""
+    has_waited = time.time() - message.enqueued_at > DELAY_MAX_S - DAY_S
+    delay_s = min(record.seconds_until_due(), DELAY_MAX_S)
+    return delay_s if record.is_beyond_longest_delay and has_waited else 0
+
+
+def _lost(job: Job, record: Record) -> WorkerLost | None:
     """Use the last delivery to report a task that has ended its workers, as one more would not."""
     earlier = job.message.deliveries - 1
     is_retry = (record.message_id, record.deliveries) == (job.message.id, earlier)
     if job.is_last and earlier and not is_retry:
-        raise WorkerLost(f"it was not finished in {earlier} deliveries")
+        return WorkerLost(f"it was not finished in {earlier} deliveries")
+    return None

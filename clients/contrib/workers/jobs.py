@@ -11,12 +11,13 @@ import contextlib
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from ...cache.keys import key
 from ...errors import CoterieError, Full, StaleLease
 from ...queues.message import Message
 from ...queues.queue import AsyncQueue, Queue
+from ...queues.views import PeekedMessage
 from .site import Site
 from .unclaimed import Unclaimed
 from .waiting import WORKER, logger
@@ -51,6 +52,9 @@ class Put(NamedTuple):
     body: bytes
     delay_s: float
     priority: int
+    group: str | None = None
+    key: str | None = None
+    if_exists: Literal["keep", "replace"] = "keep"
 
     @classmethod
     def of(cls, body: bytes, delay_s: float = 0.0, priority: float = 0) -> Put:
@@ -58,23 +62,37 @@ class Put(NamedTuple):
         delay_s = min(max(delay_s, 0), DELAY_MAX_S)
         return cls(body, delay_s, int(min(max(priority, PRIORITY_MIN), PRIORITY_MAX)))
 
-    def to(self, queue: Queue | AsyncQueue, may_repeat: bool) -> Callable[[], Any]:
+    def to(self, queue: Queue | AsyncQueue, may_repeat: bool) -> Callable[..., Any]:
         """Return the call that sends it. With `may_repeat`, all its calls store one message."""
-        dedup_id = uuid.uuid4().hex if may_repeat else None
         return partial(
-            queue.put, self.body, delay=self.delay_s, priority=self.priority, dedup_id=dedup_id
+            queue.put,
+            self.body,
+            delay=self.delay_s,
+            priority=self.priority,
+            dedup_id=uuid.uuid4().hex if may_repeat else None,
+            group=self.group,
+            key=self.key,
+            if_exists=self.if_exists,
         )
+
+
+def copy_key(label: str, message: Message | PeekedMessage) -> str:
+    """Names a message in all its deliveries, even if its queue is deleted and made again."""
+    return key(label, message.id, message.enqueued_at)
 
 
 class Source:
     """A queue that a worker consumes. Creating it applies the URL's settings to that queue.
 
-    `copies` names the cache of the retries' copies, and `label` begins their keys.
+    `copies` names the cache of the retries' copies, and `label` begins their keys. `settings` are
+    further settings of the queue.
     """
 
-    def __init__(self, site: Site, name: str, copies: str, label: str = "") -> None:
+    def __init__(
+        self, site: Site, name: str, copies: str, label: str = "", **settings: Any
+    ) -> None:
         self.label = label or name
-        self.queue = site.queue(name)
+        self.queue = site.queue(name, **settings)
         self.copies = site.cache(copies)
         self.unclaimed = Unclaimed(self.copies, self.label)
         self.max_deliveries = site.configure(self.queue)
@@ -94,8 +112,7 @@ class Job:
 
     @property
     def key(self) -> str:
-        """Names the message in all its deliveries, even if its queue is deleted and made again."""
-        return key(self.source.label, self.message.id, self.message.enqueued_at)
+        return copy_key(self.source.label, self.message)
 
     @property
     def is_last(self) -> bool:

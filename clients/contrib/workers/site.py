@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from typing import Literal
+from typing import Any, Literal
 
 from ...cache.cache import Cache
 from ...queues.queue import Queue
@@ -23,8 +23,8 @@ class Site:
         open_queue = functools.partial(self.client.queue, defaults=QUEUE_DEFAULTS, **self.url.queue)
         self._queue_named = functools.lru_cache(QUEUES_MAX)(open_queue)
 
-    def queue(self, name: str) -> Queue:
-        return self._queue_named(self.url.prefix + name)
+    def queue(self, name: str, **settings: Any) -> Queue:
+        return self._queue_named(self.url.prefix + name, **settings)
 
     def cache(self, name: str, codec: Literal["msgpack"] | None = None) -> Cache:
         return self.client.cache(self.url.prefix + name, codec=codec)

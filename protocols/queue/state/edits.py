@@ -18,7 +18,7 @@ from .store import MessageStore
 
 def find(store: MessageStore, query: Peek, moment: Moment) -> Iterator[Record]:
     """Yield the message that a `Peek` names, if there is one."""
-    for message in store.keys.messages_with(query.key) if query.key else (query.id,):
+    for message in store.keys.messages_with(query.key, query.after) if query.key else (query.id,):
         if (container := store.container_of(message)) is not None:
             record: Record | None = container[message]
         else:

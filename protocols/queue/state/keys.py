@@ -60,10 +60,11 @@ class Keys:
             self._index.remove(_hash(key), _LAST_ID - message)
             self._usage.add_fixed(-_memory(key) - INDEX_BYTES)
 
-    def messages_with(self, key: str) -> list[int]:
-        """The ids of the `NEWEST` messages with this key, the newest first."""
-        wanted = _hash(key)
-        pairs = takewhile(lambda pair: pair[0] == wanted, self._index.starting_at(wanted))
+    def messages_with(self, key: str, before: int = 0) -> list[int]:
+        """The ids of the `NEWEST` messages with this key, the newest first. With `before`, only
+        lower ids count."""
+        wanted, first = _hash(key), _LAST_ID - before + 1 if before else 0
+        pairs = takewhile(lambda pair: pair[0] == wanted, self._index.starting_at(wanted, first))
         ids = [_LAST_ID - minor for _, minor in islice(pairs, NEWEST)]
         return [message for message in ids if self.by_id[message] == key]
 

@@ -202,11 +202,11 @@ def test_a_worker_sends_what_a_dead_process_has_committed(run):
 def test_an_outage_costs_a_commit_one_timeout_and_no_task(run):
     run("""
         migrate()
-        outage = mock.patch.object(coterie.Cache, "add", side_effect=coterie.Unavailable("down"))
-        with outage as add:
+        outage = mock.patch.object(coterie.Queue, "put", side_effect=coterie.Unavailable("down"))
+        with outage as put:
             with atomic():
                 results = [note.enqueue(number) for number in range(3)]
-            assert add.call_count == 1
+            assert put.call_count == 1
             with pytest.raises(coterie.Unavailable):
                 backend.send_leftovers(everything=True)
         results[0].refresh()
@@ -218,8 +218,8 @@ def test_an_outage_costs_a_commit_one_timeout_and_no_task(run):
 def test_a_row_that_is_sent_twice_runs_once(run, result_ttl_s):
     program = """
         migrate()
-        put = coterie.Queue.put_nowait
-        def after_the_window(self, body, dedup_id, **options):
+        put = coterie.Queue.put
+        def after_the_window_and_a_prefetch(self, body, dedup_id, key, **options):
             return put(self, body, **options)
 
         with mock.patch.object(Table, "delete"):
@@ -227,7 +227,7 @@ def test_a_row_that_is_sent_twice_runs_once(run, result_ttl_s):
                 note.enqueue("once")
             backend.send_leftovers(everything=True)
             assert sent() == ["once"]
-            with mock.patch.object(coterie.Queue, "put_nowait", after_the_window):
+            with mock.patch.object(coterie.Queue, "put", after_the_window_and_a_prefetch):
                 backend.send_leftovers(everything=True)
                 first, second = records()
                 assert [backend.is_duplicate(one) for one in (second, first, second)] == [0, 1, 0]
@@ -414,4 +414,65 @@ def test_the_backend_follows_the_variable_and_needs_no_key_until_it_sends(run):
                 note.enqueue("elsewhere")
         note.enqueue("here")
         assert sent() == ["here"]
+    """)
+
+
+def test_a_task_is_cancelled_and_moved_before_its_commit(run):
+    run("""
+        migrate()
+        tomorrow = timezone.now() + timedelta(days=1)
+        with mock.patch.object(coterie.Cache, "get", side_effect=AssertionError), atomic():
+            cancelled, restored, moved = map(note.enqueue, ["cancelled", "restored", "moved"])
+            assert cancelled.cancel() and moved.reschedule(tomorrow)
+            with rolled_back():
+                assert restored.cancel() and moved.reschedule(timezone.now())
+            assert note.get_result(moved.id).task.run_after == tomorrow
+        has_no_result(cancelled)
+        assert sent() == ["restored"] and not rows()
+        assert queue.delayed()[0].due_at == pytest.approx(tomorrow.timestamp(), abs=10)
+    """)
+
+
+def test_an_unsent_task_is_cancelled_and_moved_even_while_a_worker_sends_it(run):
+    run("""
+        migrate()
+        put = coterie.Queue.put
+        tomorrow = timezone.now() + timedelta(days=1)
+
+        def while_sending(label, edit):
+            def edit_then_put(*args, **options):
+                assert edit(result)
+                return put(*args, **options)
+
+            with without_callbacks(), atomic():
+                result = note.enqueue(label)
+            with mock.patch.object(coterie.Queue, "put", edit_then_put):
+                assert backend.send_leftovers(everything=True) == 1
+            return result
+
+        cancelled = while_sending("cancelled", lambda result: result.cancel())
+        has_no_result(cancelled)
+        moved = while_sending("moved", lambda result: result.reschedule(tomorrow))
+        with without_callbacks(), atomic():
+            note.using(key="k").enqueue("by key")
+        assert note.using(key="k").cancel() and not note.using(key="k").cancel() and not rows()
+        call_command("coterie_worker", "--batch")
+        assert runs == [] and queue.stats()["delayed"] == 1 and moved.cancel()
+    """)
+
+
+def test_keys_hold_across_transactions_and_a_late_row_replaces_no_newer_task(run):
+    run("""
+        migrate()
+        kept = note.using(key="keep").enqueue("first")
+        with atomic():
+            second = note.using(key="keep").enqueue("second")
+        replacing = note.using(key="replace", if_exists="replace")
+        with without_callbacks(), atomic():
+            outdated = replacing.enqueue("outdated")
+        replacing.enqueue("newest")
+        call_command("coterie_worker", "--batch")
+        assert runs == ["first", "newest"] and not rows()
+        assert note.get_result(second.id) == note.get_result(kept.id)
+        has_no_result(outdated)
     """)

@@ -21,6 +21,7 @@ from ....workers.waiting import WORKER, in_thread, logger
 from ...api import task_backends
 from ...backend import CoterieBackend
 from ...runner import Runner
+from ...schedules import Schedules
 from ...selection import Selection
 from ...worker import Worker
 
@@ -55,14 +56,21 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError("--batch exits, so it cannot reload; remove one of the two")
         try:
             wanted = _names(options["queue"]) + _names(options["queue_name"])
-            selection = Selection(found, wanted, _names(options["exclude_queues"]))
+            excluded = _names(options["exclude_queues"])
+            schedules = Schedules(backend, found.options["SCHEDULES"])
+            selection = Selection(found, wanted, excluded, schedules.queue_names)
             with _logging(self.stderr, options["verbosity"]), _waiting_out_outages():
-                self._work(found, selection, batch, options)
+                self._work(found, selection, schedules, batch, options)
         except (CoterieError, ValueError) as error:
             raise CommandError(error) from error
 
     def _work(
-        self, backend: CoterieBackend, selection: Selection, batch: bool, options: dict[str, Any]
+        self,
+        backend: CoterieBackend,
+        selection: Selection,
+        schedules: Schedules,
+        batch: bool,
+        options: dict[str, Any],
     ) -> None:
         def announce(names: list[str]) -> None:
             if options["verbosity"]:
@@ -71,7 +79,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         threads = options["threads"] or (1 if batch else THREADS)
         is_atomic = any(one.in_atomic_block for one in db.connections.all(initialized_only=True))
         worker = Worker(backend, options["max_tasks"], in_transaction=batch and is_atomic)
-        runner = Runner(worker, selection, threads, announce)
+        runner = Runner(worker, selection, schedules, threads, announce)
         with contextlib.closing(worker):
             if options["reload"]:
                 _serve_with_reloader(runner)

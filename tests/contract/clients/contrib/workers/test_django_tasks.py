@@ -126,15 +126,21 @@ def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_
     assert "beyond their time limit" in site.lines("log")[-1]
 
 
-def test_a_backlog_that_has_filled_the_cache_runs(site_on):
-    with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}) as cluster:
-        site = site_on(cluster, processes=1, retries=1)
-        failing, sent = site.app.send("fail"), site.app.send("fail_once", [(1,)])
-        with pytest.raises(coterie.Full):
-            while len(sent) < 10_000:
-                sent += site.app.send("count", [(1,)])
+def test_a_backlog_takes_no_cache_memory_and_waits_for_room_for_its_results(site_on):
+    small = {"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}
+    with new_cluster(1, env=small) as cluster, cluster.client() as client:
+        site, other = site_on(cluster, processes=1, retries=1), client.cache("other")
+        for size in (100_000, 100):
+            with pytest.raises(coterie.Full):
+                for number in range(10_000):
+                    other.set(f"{size}/{number}", bytes(size))
+        sent = site.app.send("count", [(1,)] * 50)
         with site.worker():
-            assert site.app.results(failing + sent) == ["ValueError"] + [1] * len(sent)
+            until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
+            assert not site.lines("done")
+            other.clear()
+            assert site.app.results(sent) == [1] * len(sent)
+    assert len(site.lines("done")) == len(sent)
 
 
 @pytest.mark.parametrize("retries", [0, 1])

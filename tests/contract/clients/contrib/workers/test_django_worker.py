@@ -29,6 +29,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection
 from django.tasks import task
 from django.utils import translation
+from coterie.clients.contrib.django_tasks import Snooze
 
 runs = []
 tenant = contextvars.ContextVar("tenant", default=None)
@@ -51,6 +52,16 @@ def charge():
 @task
 def call_partner():
     os.stat("partner-is-up")
+
+@task(takes_context=True)
+def snooze(context, times, delay_s=0):
+    runs.append(context.attempt)
+    if len(runs) <= times:
+        raise Snooze(delay_s)
+
+@task(takes_context=True)
+def tick(context, label):
+    note.func(f"{label} {context.task_result.id}")
 
 @task
 def look():
@@ -79,8 +90,12 @@ PRELUDE = """
 import django
 django.setup()
 from django.core.management import call_command
+from datetime import UTC, datetime, timedelta
+from unittest import mock
 from jobs import *
+from coterie.clients.contrib.django_tasks import api
 
+backend = api.task_backends["default"]
 queue = coterie.Client().queue(os.environ["NAMESPACE"] + ".default")
 
 def work(*arguments):
@@ -89,6 +104,15 @@ def work(*arguments):
 def latest(result):
     result.refresh()
     return result
+
+def exists(result):
+    try:
+        return bool(latest(result))
+    except api.TaskResultDoesNotExist:
+        return False
+
+def after(**interval):
+    return datetime.now(UTC) + timedelta(**interval)
 """
 
 
@@ -159,14 +183,13 @@ def test_a_redriven_task_keeps_its_history_and_gets_its_retries_again(project):
     project.run(program, RETRIES=2)
 
 
-def test_a_task_that_no_worker_took_for_a_day_is_failed(project):
+def test_a_task_that_another_framework_gave_up_on_is_failed_until_its_redrive(project):
     project.run("""
-        import time
-        from unittest import mock
         results = [note.enqueue(), note.enqueue()]
         queue.get(timeout=30).reject("DecodeError: not a message of this framework")
-        with mock.patch("time.time", return_value=time.time() + 86_401):
-            assert [latest(one).status for one in results] == ["FAILED", "READY"]
+        assert [latest(one).status for one in results] == ["FAILED", "READY"]
+        queue.redrive()
+        assert latest(results[0]).status == "READY"
     """)
 
 
@@ -300,3 +323,179 @@ def test_reload_runs_the_changed_code(project):
         until(lambda: project.read("runs") == "old\nnew\n", "the second task")
         os.killpg(worker.pid, signal.SIGTERM)
         assert worker.wait(30) == 0
+
+
+def test_a_waiting_task_has_no_record_and_ends_with_its_message(project):
+    program = """
+        retrying = call_partner.enqueue()
+        work()
+        deferred = note.using(run_after=after(days=30)).enqueue()
+        elsewhere = note.using(queue_name="mail").enqueue()
+        assert len(list(backend.results)) == 1
+        assert api.task_backends["other"].get_result(elsewhere.id) == elsewhere
+        assert [latest(one).status for one in (retrying, deferred)] == ["READY"] * 2
+        queue.purge()
+        assert not exists(retrying) and not exists(deferred)
+    """
+    project.run(program, RETRIES=1, RETRY_DELAY=100)
+
+
+@pytest.mark.parametrize("result_ttl_s", [60, 0])
+def test_tasks_are_cancelled_and_moved_by_their_ids(project, result_ttl_s):
+    program = """
+        retrying = call_partner.enqueue()
+        work()
+        later = note.using(run_after=after(days=1))
+        ready, deferred, sooner = note.enqueue("ready"), later.enqueue("off"), later.enqueue("on")
+        far = note.using(run_after=after(days=800)).enqueue("far")
+        postponed = note.enqueue("postponed")
+        assert backend.cancel(ready.id) and asyncio.run(deferred.acancel()) and retrying.cancel()
+        assert sooner.reschedule(after(days=0)) and far.reschedule(after(days=0))
+        assert postponed.reschedule(after(hours=1))
+        work()
+        assert runs == ["on", "far"] and queue.stats()["delayed"] == 1
+        assert not (ready.cancel() or sooner.cancel() or sooner.reschedule(after(days=1)))
+        assert not backend.cancel("absent") and not list(backend.site.cache("tasks.retries"))
+        if backend.supports_get_result:
+            assert after(minutes=59) < latest(postponed).task.run_after < after(minutes=61)
+            assert not exists(ready) and len(list(backend.results)) == 2
+    """
+    project.run(program, RETRIES=1, RETRY_DELAY=100, RESULT_TTL=result_ttl_s)
+
+
+def test_a_wait_beyond_the_longest_delay_is_extended(project):
+    project.run("""
+        import time
+        result = note.using(run_after=after(days=400)).enqueue()
+        queue.reschedule(key=result.id, delay=0)
+        with mock.patch("time.time", return_value=time.time() + 366 * 86_400):
+            work()
+        due_at = queue.find(key=result.id).due_at
+        assert runs == [] and abs(due_at - after(days=34).timestamp()) < 60
+    """)
+
+
+def test_one_task_of_a_function_waits_for_each_key(project):
+    project.run("""
+        first = note.using(key="a").enqueue("first")
+        assert note.using(key="a").enqueue("second") == first
+        look.using(key="a").enqueue()
+        replacing = note.using(key="b", if_exists="replace")
+        old, new = replacing.enqueue("old"), replacing.enqueue("new")
+        assert not exists(old) and not old.cancel() and latest(new).task == replacing
+        note.using(key="c").enqueue("cancelled")
+        assert note.using(key="c").cancel()
+        work()
+        assert runs == ["first", "new"] and queue.stats()["acked"] == 3
+    """)
+
+
+def test_a_result_is_found_behind_newer_tasks_with_its_key(project):
+    project.run("""
+        results, prefetched = [], []
+        for _ in range(20):
+            results.append(note.using(key="hot").enqueue())
+            prefetched.append(queue.get(timeout=30))
+        assert len({one.id for one in results}) == 20
+        assert all(latest(one).status == "READY" and not one.cancel() for one in results)
+    """)
+
+
+def test_a_retry_is_not_swallowed_by_a_newer_task_with_its_key(project):
+    program = """
+        from django.tasks.signals import task_started
+        keyed = call_partner.using(key="k")
+        results = [keyed.enqueue()]
+        def enqueue_next(**_):
+            keyed.using(run_after=after(days=1)).enqueue()
+        task_started.connect(enqueue_next)
+        queue.configure(max_deliveries=2)
+        work()
+        assert (latest(results[0]).status, results[0].attempts) == ("FAILED", 3)
+    """
+    project.run(program, RETRIES=2)
+
+
+def test_groups_take_turns_and_the_worker_sets_their_limits(project):
+    program = """
+        for tenant in "aaaab":
+            note.using(group=tenant).enqueue(tenant)
+        work()
+        settings = queue.stats()["settings"]
+        assert runs.index("b") <= 2, runs
+        assert (settings["group_concurrency"], settings["max_rate"]) == (2, "10000/s")
+    """
+    project.run(program, GROUP_CONCURRENCY=2, MAX_RATE={"default": "10000/s", "mail": "1/h"})
+
+
+def test_a_snooze_uses_no_retry_and_no_delivery(project):
+    program = """
+        queue.configure(max_deliveries=2)
+        result = snooze.enqueue(5)
+        work()
+        assert runs == [1] * 6
+        assert (latest(result).status, result.attempts, result.errors) == ("SUCCESSFUL", 1, [])
+        result = snooze.enqueue(99, 3_600)
+        work()
+        assert latest(result).status == "READY" and queue.stats()["delayed"] == 1
+    """
+    project.run(program, TIME_LIMIT=60)
+
+
+def test_a_task_needs_one_put_and_two_writes(project):
+    project.run("""
+        import contextlib
+        calls = []
+
+        def counted(kind, name):
+            call = getattr(kind, name)
+            return mock.patch.object(kind, name, lambda *a, **k: calls.append(name) or call(*a, **k))
+
+        with counted(coterie.Queue, "put"), counted(coterie.Queue, "find"):
+            with contextlib.ExitStack() as stack:
+                for name in ("get", "get_with_meta", "add", "cas", "set", "delete"):
+                    stack.enter_context(counted(coterie.Cache, name))
+                note.enqueue()
+                work()
+        assert calls == ["put", "cas", "set"], calls
+    """)
+
+
+def test_each_run_of_a_periodic_task_has_its_own_result(project):
+    entry = {"task": "jobs.tick", "args": ["tick"], "every": 0.2, "queue_name": "periodic"}
+    project.run("", SCHEDULES={"often": entry})
+    with project.worker():
+        until(lambda: project.read("runs").count("\n") > 3, "four runs")
+    program = """
+        results = [tick.get_result(line.split()[1]) for line in list(open("runs"))[:3]]
+        assert [(one.status, one.attempts) for one in results] == [("SUCCESSFUL", 1)] * 3
+        assert results[0].enqueued_at < results[1].enqueued_at < results[2].enqueued_at
+    """
+    project.run(program)
+
+
+def test_a_deploy_changes_schedules_once_the_old_workers_have_stopped(project):
+    project.run("""
+        import pytest
+        from coterie.clients.contrib.django_tasks.schedules import Schedules
+
+        def release(**hours):
+            own = {name: {"task": "jobs.note", "cron": f"0 {hours[name]} * * *"} for name in hours}
+            return Schedules("default", own)
+
+        def after_workers_of(*releases):
+            for one in releases:
+                one.apply(backend.site, "default")
+            return {one.name: one.cron and one.cron.split()[1] for one in queue.schedules()}
+
+        queue.schedule("default:foreign", b"", every=3_600)
+        old, new = release(changed=1, removed=2), release(changed=3, added=4)
+        both = {"default:foreign": None, "default:added": "4"}
+        during = {**both, "default:changed": "1", "default:removed": "2"}
+        assert after_workers_of(old, new) == after_workers_of(old) == during
+        assert after_workers_of(new, Schedules("other", {})) == during
+        backend.site.cache("tasks.schedules").clear()  # as when its keys expire
+        assert after_workers_of(new) == {**both, "default:changed": "3"}
+        with pytest.raises(ValueError, match=r"SCHEDULES\\['late'\\].*hour"):
+            release(late=25)
+    """)

@@ -217,7 +217,9 @@ def test_a_job_whose_result_is_refused_waits_and_then_stays_as_a_dead_letter(sit
         site = site_on(cluster, "lease=10", retries=0, processes=1)
         sent = site.app.send("large", [(500_000,)])
         results = client.cache(f"{site.namespace}.{framework.RESULTS}")
+        results.set("room to start", bytes(10_000))
         fill(results)
+        results.delete("room to start")
         with site.worker():
             until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
             site.until(dead=1, acked=0)
