@@ -30,7 +30,6 @@ from ...protocols.queue.messages import (
     DeleteQueue,
     DeleteSchedule,
     Discard,
-    EndDelays,
     FindMessages,
     FoundMessages,
     GetStats,
@@ -664,9 +663,7 @@ class AsyncQueue(Named):
                 return count
             step = replace(step, above=counted.last)
 
-    async def _apply_to_ids(
-        self, operation: type[Redrive | Discard | EndDelays], ids: list[int]
-    ) -> int:
+    async def _apply_to_ids(self, operation: type[Redrive | Discard], ids: list[int]) -> int:
         count = 0
         for start in range(0, len(ids), REDRIVE_MAX):
             some = tuple(ids[start : start + REDRIVE_MAX])
@@ -774,22 +771,9 @@ class AsyncQueue(Named):
             return result
         raise _put_error(self.name, request.queue.settings, result)
 
-    async def _put_row(self, row: Row, block: bool = True) -> str:
+    async def _put_row(self, row: Row, block: bool = True, key: str = "") -> str:
         """For Celery, whose messages may expire before they are due."""
-        return str((await self._put((row,), block, None, False))[0])
-
-    async def _peek_delayed(self, position: int) -> Peeked:
-        peek = Peek(self.name, PEEK_MAX, delayed=position)
-        found: Peeked = await self._request(peek, Peeked, Peeked(()))
-        return found
-
-    async def _peek_soonest(self, after: int, count: int) -> Peeked:
-        peek = Peek(self.name, min(count, PEEK_MAX), delayed=after, soonest=True)
-        found: Peeked = await self._request(peek, Peeked, Peeked(()))
-        return found
-
-    async def _end_delays(self, ids: list[int]) -> int:
-        return await self._apply_to_ids(EndDelays, ids)
+        return str((await self._put((row,), block, None, bool(key), key))[0])
 
     async def _may_hold(self, ids: list[int]) -> tuple[int, ...]:
         """Takes up to 1,000 ids."""
@@ -879,9 +863,6 @@ class Queue:
     _declare = blocking(AsyncQueue._declare)
     _delete_if_empty = blocking(AsyncQueue._delete_if_empty)
     _put_row = blocking(AsyncQueue._put_row)
-    _peek_soonest = blocking(AsyncQueue._peek_soonest)
-    _peek_delayed = blocking(AsyncQueue._peek_delayed)
-    _end_delays = blocking(AsyncQueue._end_delays)
     _may_hold = blocking(AsyncQueue._may_hold)
     _get_stats = blocking(AsyncQueue._get_stats)
     join = blocking(AsyncQueue.join)

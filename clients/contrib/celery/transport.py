@@ -36,6 +36,7 @@ from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .broker.retry_guard import RetryGuard
+from .broker.task_keys import put_message
 from .broker.unacked import Held, Unacked
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -340,12 +341,12 @@ class Channel(virtual.Channel):
 
     def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
         if not large_messages.is_large(arguments["body"]):
-            self._with_limit(queue)._put_row(make_row(**arguments))
+            put_message(self._with_limit(queue), make_row(**arguments), message["headers"])
             return
         stored = self._flushed(queue)
 
         def put(stub: bytes) -> str:
-            return stored._put_row(make_row(stub, **arguments))
+            return put_message(stored, make_row(stub, **arguments), message["headers"])
 
         self._large.send(stored.name, arguments.pop("body"), message["headers"], put)
 

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from .....clients.queues.queue import OTHER_CAUSES, AsyncQueue
+from .....clients.queues.queue import NOTHING, OTHER_CAUSES, AsyncQueue
 from .....nodes.gateway.queue_settings import replace_settings
 from .....nodes.storage.bodies import file_name
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
+    Counted,
+    EndDelays,
     GiveUpBodies,
     ListLostBodies,
+    Peek,
     QueueSettings,
 )
 from .....protocols.replica.body_files import FileName
@@ -63,12 +66,12 @@ class QueueOperator:
                 raise Violation(f"{queue.name}: the dead letters {ids} are out of order")
 
     async def _end_delays(self, queue: AsyncQueue) -> None:
-        """As the Celery adapter does."""
+        """As the Celery adapter of release 0.8 does."""
         if any(state.store.delayed for state in self._checker.current(queue.name)):
-            ids = [row.id for row in (await queue._peek_delayed(3)).messages]
-            await queue._end_delays(ids[:2])
-            page = await queue._peek_soonest(after := max(ids, default=0), 3)
-            if after in [row.id for row in page.messages]:
+            ids = [int(one.id) for one in await queue._peeked(Peek(queue.name, 3, delayed=3))]
+            await queue._request(EndDelays(queue.name, tuple(ids[:2])), Counted, NOTHING)
+            after = str(max(ids, default=0))
+            if after in [one.id for one in await queue.delayed(3, after=after)]:
                 raise Violation(f"{queue.name}: the page after message {after} repeats it")
 
     async def _discard_dead_letters(self, queue: AsyncQueue) -> None:

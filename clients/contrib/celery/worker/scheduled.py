@@ -7,7 +7,7 @@ import contextlib
 import functools
 import heapq
 import logging
-from itertools import repeat
+from itertools import chain
 from typing import Any
 
 from celery.worker.control import Panel
@@ -17,9 +17,9 @@ from kombu.exceptions import EncodeError
 from kombu.utils import json
 
 from .....bus.signals import reraise_if_from_signal
-from .....protocols.queue.messages import PeekedRow
+from ....queues.views import PeekedMessage
 from ..large_messages import key_of, preview
-from .eta import eta_of, queues_of, soonest_first
+from .eta import delayed_pages, eta_of, queues_of
 
 logger = logging.getLogger("coterie.celery")
 
@@ -36,12 +36,10 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     if not (queues := queues_of(panel.consumer.task_consumer)):
         return tasks
     room = LISTED_BYTES_MAX - _reply_size(panel, tasks)
-    streams = [zip(repeat(one.name), soonest_first(one)) for one in queues]
-    seen: set[tuple[str, int]] = set()
+    streams = [chain.from_iterable(delayed_pages(one)) for one in queues]
     listed: list[tuple[float, dict[str, Any]]] = []
-    for name, row in heapq.merge(*streams, key=lambda pair: eta_of(pair[1])):
-        task, size = (None, 0) if (name, row.id) in seen else _describe(panel, row, room)
-        seen.add((name, row.id))
+    for row in heapq.merge(*streams, key=eta_of):
+        task, size = _describe(panel, row, room)
         room -= max(size, len(row.body) // READ_PER_LISTED)
         if room < 0:
             logger.warning(
@@ -61,7 +59,7 @@ def _reply_size(panel: Any, value: Any) -> int:
     return len(serialization.dumps(value, panel.app.control.mailbox.serializer)[2])
 
 
-def _describe(panel: Any, row: PeekedRow, room: int) -> tuple[dict[str, Any] | None, int]:
+def _describe(panel: Any, row: PeekedMessage, room: int) -> tuple[dict[str, Any] | None, int]:
     """Return the list's entry and its size. A message that this worker would refuse has none."""
     consumer = panel.consumer.task_consumer
     try:

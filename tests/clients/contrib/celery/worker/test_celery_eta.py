@@ -10,9 +10,8 @@ from celery import Celery
 from kombu.utils import json
 
 import coterie
-from coterie.clients.contrib.celery.worker import eta, revocations, scheduled
+from coterie.clients.contrib.celery.worker import revocations, scheduled
 from coterie.clients.queues import queue as queues
-from coterie.protocols.queue.messages import Peeked
 
 from support.processes import until
 
@@ -56,7 +55,7 @@ def test_a_large_task_is_listed_and_found_without_its_parts(panel):
     panel.consumer.task_consumer.channel._cluster.cache("messages").clear()
     assert listed(panel) == ids
     assert scheduled._with_delayed(lambda _: [], panel)[1]["request"]["args"].startswith("('xxx")
-    rows = panel.queue._peek_soonest(0, 2).messages
+    rows = panel.queue.delayed(2)
     assert [revocations._is_revoked(row, {ids[1]}) for row in rows] == [False, True]
 
 
@@ -67,12 +66,12 @@ def test_a_long_list_is_cut_with_a_warning(panel, caplog):
 
 
 def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request):
-    def fail_once(queue, ids):
-        monkeypatch.setattr(queues.Queue, "_end_delays", end_delays)
+    def fail_once(queue, ids, delay):
+        monkeypatch.setattr(queues.Queue, "reschedule", reschedule)
         raise coterie.Unavailable("no leader")
 
-    end_delays = queues.Queue._end_delays
-    monkeypatch.setattr(queues.Queue, "_end_delays", fail_once)
+    reschedule = queues.Queue.reschedule
+    monkeypatch.setattr(queues.Queue, "reschedule", fail_once)
     monkeypatch.setattr(revocations, "BROADCAST_S", 0)
     monkeypatch.setattr(revocations, "RETRY_S", 0)
     ids = [send(panel) for _ in range(5)]
@@ -111,14 +110,13 @@ def test_a_list_reads_few_tasks_with_large_callbacks(panel):
 
 
 def test_a_task_is_listed_once_if_the_end_of_its_page_is_revoked(panel, monkeypatch):
-    def peek_then_end(queue, after, count):
-        page = peek(queue, after, count)
-        if after and page.next_delayed:
-            queue._end_delays([page.next_delayed])
+    def list_then_end(queue, count, after):
+        page = delayed(queue, count, after=after)
+        queue.reschedule([one.id for one in page[-1:]], delay=0)
         return page
 
-    peek = queues.Queue._peek_soonest
-    monkeypatch.setattr(queues.Queue, "_peek_soonest", peek_then_end)
+    delayed = queues.Queue.delayed
+    monkeypatch.setattr(queues.Queue, "delayed", list_then_end)
     ids = [send(panel) for _ in range(5)]
     assert listed(panel) == ids
 
@@ -143,7 +141,7 @@ def test_nothing_is_read_from_another_broker(panel):
 def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
     sweeper, pauses = revocations.Sweeper(None, {send(panel, "x" * 600_000)}), []
     sweeper._stopped = SimpleNamespace(wait=pauses.append)
-    sweeper._sweep(panel.queue)
+    sweeper._read_all(panel.queue)
     assert pauses == [revocations.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
 
 
@@ -159,20 +157,27 @@ def test_a_search_survives_any_error_of_a_decoder(body):
     assert not revocations._is_revoked(SimpleNamespace(body=body), {"id"})
 
 
-def test_a_search_continues_past_unreadable_bodies():
-    queue = SimpleNamespace(
-        _get_stats=lambda: SimpleNamespace(delayed=9, idle=0, consumers=1),
-        _peek_delayed=lambda position: Peeked(("readable",)) if position == 2 else Peeked((), 2),
-    )
-    assert [page for page, _ in eta.delayed_pages(queue)] == [(), ("readable",)]
+@pytest.mark.parametrize("has_old_task", [False, True])
+def test_a_long_queue_is_read_again_only_if_a_task_lacks_its_key(panel, monkeypatch, has_old_task):
+    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
+    monkeypatch.setattr(revocations, "SHORT_QUEUE", 2)
+    ids, revoked = [send(panel) for _ in range(3)], set()
+    if has_old_task:
+        panel.queue.put(b'{"headers": {"id": "old"}}', delay=999)
+    sweeper = revocations.Sweeper(None, revoked)
+    sweeper._sweep(panel.queue, [])
+    if not has_old_task:
+        monkeypatch.setattr(queues.Queue, "delayed", None)
+    revoked |= {ids[1], "old"}
+    sweeper._sweep(panel.queue, list(revoked))
+    assert panel.queue.stats()["ready"] == 1 + has_old_task
 
 
-def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
-    sent = send(panel, "x" * 100_000)
-    pages = iter(list(eta.soonest_first(panel.queue)) * 100)
-    monkeypatch.setattr(scheduled, "soonest_first", lambda *_: pages)
-    assert listed(panel) == [sent]
-    assert len(list(pages)) > 80
+def test_a_key_swallows_no_task_with_the_same_id(panel):
+    for size in (1, 1, 3_000_000):
+        send(panel, "x" * size, task_id="same")
+    assert listed(panel) == ["same"] * 3
+    assert [one.key for one in panel.queue.delayed(2)] == ["same", None]
 
 
 def test_a_search_is_requested_once_a_queue_has_been_added():
