@@ -45,6 +45,6 @@ def died_at(letter: PeekedMessage) -> float:
 
 
 def mark_dead(record: Record, letter: PeekedMessage) -> None:
-    record.status, record.message_id = "FAILED", letter.id
+    record.status, record.message_id, record.is_rejected = "FAILED", letter.id, True
     record.times["finished_at"] = time_text(died_at(letter))
     record.add_error(WorkerLost(letter.reason))

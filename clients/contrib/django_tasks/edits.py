@@ -8,13 +8,13 @@ from datetime import datetime
 from ..workers.jobs import copy_key
 from .finder import Finder, Located
 from .records import COPIES
-from .sender import first_put
+from .sender import put_of
 
 WAITING = ("ready", "delayed")
 
 
 def cancel(finder: Finder, task_id: str) -> bool:
-    """Delete a waiting task. Return False if it has none of its attempts ahead of it in a queue."""
+    """Delete a waiting task. Return False if it does not wait."""
     if finder.outbox.find_uncommitted(task_id):
         finder.outbox.remove(task_id)
         return True
@@ -58,7 +58,7 @@ def move_message(finder: Finder, task_id: str, run_after: str | None) -> bool:
     is_long = old.is_beyond_longest_delay or new.is_beyond_longest_delay
     if is_long and message.key and not message.deliveries:
         # Workers extend such a delay by the time in the body, so the body must change too.
-        first_put(new)._replace(key=message.key, if_exists="replace").to(queue, False)()
+        put_of(new, new.seconds_until_due(), message.key, replaces=True).to(queue, False)()
         return True
     return bool(queue.reschedule([message.id], delay=new.seconds_until_due()))
 

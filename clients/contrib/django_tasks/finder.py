@@ -120,7 +120,7 @@ class Finder(NamedTuple):
         is_live = message is not None and message.state != "dead"
         if stored.status != "FAILED":
             return stored if is_live or self.locate(stored.id, stored) else None
-        if is_live:  # It was redriven.
+        if message and is_live and (stored.is_rejected or message.state != "leased"):  # a redrive
             stored.status = "READY"
             stored.times.pop("finished_at", None)
         return stored

@@ -129,6 +129,8 @@ class Record:
     """The latest attempt's message, how often that had been delivered, and its lease."""
     uncounted_errors: int = 0
     """How many errors use up no retry, such as those from before a redrive."""
+    is_rejected: bool = False
+    """Whether a failed task's message has been dead. Until then, its lease is no redrive."""
     key: str = ""
     replaces: bool = False
     group: str = ""
@@ -203,9 +205,9 @@ class Record:
 
         The body may also be ahead, if a full cache has refused a write.
         """
-        failures = self.failures
+        failures = 0 if stored.status == "FAILED" else self.failures  # A redrive starts anew.
         self.errors = max(stored.errors, self.errors, key=len)
-        self.uncounted_errors = len(self.errors) - failures
+        self.uncounted_errors = max(len(self.errors) - failures, stored.uncounted_errors)
         self.worker_ids = max(stored.worker_ids, self.worker_ids, key=len)
         self.times |= stored.times
         self.times.pop("finished_at", None)

@@ -112,6 +112,8 @@ class Runner:
                 self._worker.backend.send_leftovers()
             except Exception:
                 logger.exception("The outbox was not sent, and will be tried again")
+            with contextlib.suppress(db.Error):
+                db.close_old_connections()  # A task may need this thread's place in a pool.
             has_ended.wait(LOOK_EVERY_S)
 
     def _keep_schedules(self, has_ended: threading.Event) -> None:

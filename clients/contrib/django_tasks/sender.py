@@ -20,14 +20,20 @@ def new_send_id() -> str:
     return secrets.token_hex(6)
 
 
-def put_of(record: Record, delay_s: float, key: str) -> Put:
-    put = Put.of(record.encode(), delay_s, record.priority)
-    return put._replace(key=key, group=record.group or None)
+def put_of(record: Record, delay_s: float, key: str, *, replaces: bool = False) -> Put:
+    return Put.of(
+        record.encode(),
+        delay_s,
+        record.priority,
+        group=record.group or None,
+        key=key,
+        if_exists="replace" if replaces else "keep",
+    )
 
 
-def first_put(record: Record) -> Put:
-    put = put_of(record, record.seconds_until_due(), ids.message_key(record.id))
-    return put._replace(if_exists="replace" if record.replaces else "keep")
+def _first_put(record: Record) -> Put:
+    key = ids.message_key(record.id)
+    return put_of(record, record.seconds_until_due(), key, replaces=record.replaces)
 
 
 class Sender:
@@ -39,7 +45,7 @@ class Sender:
         """Send a task, and return its record, or that of the task that holds its key."""
         queue = self._site.queue(record.queue_name)
         holder = patience.call(partial(_holder, queue, record)) if _may_yield(record) else None
-        message_id = patience.call(first_put(record).to(queue, patience.outage))
+        message_id = patience.call(_first_put(record).to(queue, patience.outage))
         return patience.call(partial(self._sent, queue, record, message_id, holder))
 
     def send_row(self, record: Record, is_first: bool) -> None:
@@ -53,7 +59,7 @@ class Sender:
         holder = _holder(queue, record) if _may_yield(record) or may_be_outdated else None
         if may_be_outdated and _is_newer(holder, record):
             return
-        put = first_put(record).to(queue, may_repeat=False)
+        put = _first_put(record).to(queue, may_repeat=False)
         self._sent(queue, record, put(block=False, dedup_id=record.id), holder)
 
     def _sent(

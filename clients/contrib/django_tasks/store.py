@@ -72,6 +72,13 @@ class Store:
             if self._cas(record, version, delay_s):
                 return
 
+    def note_rejection(self, record: Record) -> None:
+        """Mark a failed task's record, unless a redrive has started the task again."""
+        stored, version = self._read_with_version(record.id) if self._ttl_s else (None, 0)
+        if stored is not None and (stored.status, stored.token) == ("FAILED", record.token):
+            stored.is_rejected = True
+            self._cas(stored, version)
+
     def _read_with_version(self, task_id: str) -> tuple[Record | None, int]:
         with contextlib.suppress(KeyError):
             data, version, _ = self._cache.get_with_meta(key(task_id))

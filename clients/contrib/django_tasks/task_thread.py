@@ -12,6 +12,7 @@ from inspect import iscoroutinefunction
 from typing import Any
 
 from django import db  # type: ignore[import-untyped]
+from django.db import transaction  # type: ignore[import-untyped]
 
 from ...queues.time_limit import CLEANUP_S, HandlerThread, TimeLimit
 from .api import task_finished, task_started, tasks
@@ -73,7 +74,7 @@ class TaskThread:
                     close_connections()
 
         if self._in_transaction:
-            step()
+            _run_in_savepoints(step)
         elif self._own is None or self._own.is_abandoned:
             run(db.close_old_connections)
         else:  # From an empty context, so that the caller's variables do not replace the task's.
@@ -101,4 +102,20 @@ class TaskThread:
         except TimeoutError as error:
             if timeout.expired():
                 raise self.limit.error() from error.__cause__  # which shows where it hung
+            raise
+
+
+def _run_in_savepoints(step: Callable[[], object]) -> None:
+    """Keep a failed query from breaking the test's transaction. After any other error, the step's
+    writes stay, as they would in a worker."""
+    with contextlib.ExitStack() as savepoints:
+        for connection in db.connections.all(initialized_only=True):
+            if connection.in_atomic_block:
+                savepoints.enter_context(transaction.atomic(connection.alias))
+        try:
+            step()
+        except db.Error:
+            raise
+        except BaseException:
+            savepoints.close()
             raise

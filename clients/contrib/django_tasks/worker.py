@@ -91,6 +91,7 @@ class Worker:
         except Exception as error:
             if not job.pass_on(describe(error)) and self._load_history(job, record):
                 record.add_error(error)
+                record.is_rejected = True
                 with contextlib.suppress(Full, TooLarge):
                     self._store_end(record, "FAILED", room_s=0)
             return
@@ -166,7 +167,9 @@ class Worker:
         with contextlib.suppress(CoterieError):  # The dead letter then tells its readers.
             self._store_end(record, "FAILED", room_s=0)
         try:
-            job.reject(describe(error))  # First, or the signal's receivers would read a redrive.
+            job.reject(describe(error))
+            with contextlib.suppress(CoterieError):
+                self.backend.store.note_rejection(record)
         finally:
             thread.finish(record.to_result(self.backend.alias), error)
 

@@ -57,10 +57,10 @@ class Put(NamedTuple):
     if_exists: Literal["keep", "replace"] = "keep"
 
     @classmethod
-    def of(cls, body: bytes, delay_s: float = 0.0, priority: float = 0) -> Put:
+    def of(cls, body: bytes, delay_s: float = 0.0, priority: float = 0, **others: Any) -> Put:
         """Return a put with the nearest options that a queue allows."""
         delay_s = min(max(delay_s, 0), DELAY_MAX_S)
-        return cls(body, delay_s, int(min(max(priority, PRIORITY_MIN), PRIORITY_MAX)))
+        return cls(body, delay_s, int(min(max(priority, PRIORITY_MIN), PRIORITY_MAX)), **others)
 
     def to(self, queue: Queue | AsyncQueue, may_repeat: bool) -> Callable[..., Any]:
         """Return the call that sends it. With `may_repeat`, all its calls store one message."""

@@ -43,9 +43,9 @@ class Unclaimed:
         """Return when to offer the job again, or None if it has waited for too long."""
         waited_s = time.time() - message.enqueued_at
         if not 0 <= waited_s < YOUNG_S:
-            waited_s = WORKER.call(lambda: self._note(message))
-        if waited_s >= UNCLAIMED_S:
-            return None
+            with contextlib.suppress(Full):  # Its age then gives the delay, but cannot end it.
+                if (waited_s := WORKER.call(lambda: self._note(message))) >= UNCLAIMED_S:
+                    return None
         if time.monotonic() >= self._warned_at + WARN_EVERY_S:
             self._warned_at = time.monotonic()
             logger.warning("Leaving %r for another worker: %s", message, reason)
@@ -60,6 +60,5 @@ class Unclaimed:
         if now - since >= UNCLAIMED_S:
             self._notes.delete(name)  # A redrive gets a new wait.
         else:
-            with contextlib.suppress(Full):
-                self._notes.set(name, str(since).encode(), ttl=NOTE_TTL_S)
+            self._notes.set(name, str(since).encode(), ttl=NOTE_TTL_S)
         return now - since

@@ -99,6 +99,15 @@ def test_a_snoozed_message_holds_its_key_again_but_a_failed_one_does_not(partiti
     assert put_keyed(partition, b"new", key="f").ids != (failed.id,)
 
 
+def test_older_messages_with_a_key_are_found_one_by_one(partition):
+    ids = []
+    for _ in range(20):
+        ids += put_keyed(partition, b"", key="hot").ids
+        partition.lease(1)
+    found = [find(partition, key="hot", started=True, after=one) for one in (*ids, 0)]
+    assert [one and one.id for one in found] == [None, *ids]
+
+
 def test_a_replacement_fits_a_full_queue_and_a_refused_one_loses_nothing():
     partition = Partition()
     partition.declare(max_length=2, max_bytes=10)

@@ -129,16 +129,17 @@ def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_
 def test_a_backlog_takes_no_cache_memory_and_waits_for_room_for_its_results(site_on):
     small = {"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}
     with new_cluster(1, env=small) as cluster, cluster.client() as client:
-        site, other = site_on(cluster, processes=1, retries=1), client.cache("other")
+        site = site_on(cluster, processes=1, retries=1)
+        results = client.cache(f"{site.namespace}.tasks.results")
         for size in (100_000, 100):
             with pytest.raises(coterie.Full):
                 for number in range(10_000):
-                    other.set(f"{size}/{number}", bytes(size))
+                    results.set(f"filler/{size}/{number}", bytes(size))
         sent = site.app.send("count", [(1,)] * 50)
         with site.worker():
             until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
-            assert not site.lines("done")
-            other.clear()
+            assert len(site.lines("done")) < len(sent)
+            results.delete_prefix("filler/")
             assert site.app.results(sent) == [1] * len(sent)
     assert len(site.lines("done")) == len(sent)
 
@@ -209,7 +210,7 @@ def test_a_tasks_own_bad_option_is_refused_where_it_is_defined(site_on, framewor
 
 def test_a_new_project_works_as_the_guide_says(framework, root, tmp_path):
     page = (root / "docs/django-tasks.md").read_text()
-    settings, tasks, program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    settings, tasks, program, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     subprocess.run([sys.executable, "-m", "django", "startproject", "shop", tmp_path], check=True)
     with open(tmp_path / "shop/settings.py", "a") as file:
         file.write(settings)

@@ -26,7 +26,7 @@ JOBS = """
 import asyncio, contextvars, decimal, os, threading
 import coterie
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 from django.tasks import task
 from django.utils import translation
 from coterie.clients.contrib.django_tasks import Snooze
@@ -81,6 +81,14 @@ async def meet(name):
 @task
 async def hang():
     await asyncio.Event().wait()
+
+@task
+def write_and_fail(is_query):
+    connection.cursor().execute("insert into orders values (%s)", [is_query])
+    if is_query:
+        with transaction.atomic(savepoint=False):
+            connection.cursor().execute("select absent from orders")
+    raise ValueError
 
 @task
 def read_and_send():
@@ -165,8 +173,10 @@ def test_a_task_whose_value_is_not_json_runs_once_and_its_failure_is_printed(pro
     assert "(jobs.charge) has failed" in output and "Decimal" in output
 
 
-def test_a_redriven_task_keeps_its_history_and_gets_its_retries_again(project):
-    program = """
+@pytest.mark.parametrize("max_deliveries", [20, 2], ids=["nacks", "copies"])
+def test_a_redriven_task_keeps_its_history_and_gets_its_retries_again(project, max_deliveries):
+    program = f"""
+        queue.configure(max_deliveries={max_deliveries})
         result = call_partner.enqueue()
         work()
         started_at = latest(result).started_at
@@ -312,6 +322,32 @@ def test_a_test_runs_its_tasks_in_its_transaction_and_goes_on(project):
     assert project.run(program, TIME_LIMIT=60) == ""
 
 
+def test_a_failed_query_does_not_break_a_tests_transaction(project):
+    project.run("""
+        call_command("migrate", verbosity=0)
+        with transaction.atomic():
+            connection.cursor().execute("create table orders (n)")
+            write_and_fail.enqueue(1), write_and_fail.enqueue(0)
+            work()
+            assert connection.cursor().execute("select n from orders").fetchall() == [(0,)]
+    """)
+
+
+def test_a_task_is_failed_while_it_is_rejected_and_ready_in_a_worker_after_a_redrive(project):
+    project.run("""
+        result, seen, reject = call_partner.enqueue(), [], coterie.Message.reject
+        def look_then_reject(*args):
+            seen.append(latest(result).status)
+            reject(*args)
+
+        with mock.patch.object(coterie.Message, "reject", look_then_reject):
+            work()
+        queue.redrive()
+        with queue.get(timeout=30):
+            assert (seen, latest(result).status) == (["FAILED"], "READY")
+    """)
+
+
 def test_reload_runs_the_changed_code(project):
     project.run("note.enqueue('old')")
     jobs = project.directory / "jobs.py"
@@ -449,7 +485,8 @@ def test_a_task_needs_one_put_and_two_writes(project):
 
         def counted(kind, name):
             call = getattr(kind, name)
-            return mock.patch.object(kind, name, lambda *a, **k: calls.append(name) or call(*a, **k))
+            counting = lambda *args, **kwargs: calls.append(name) or call(*args, **kwargs)
+            return mock.patch.object(kind, name, counting)
 
         with counted(coterie.Queue, "put"), counted(coterie.Queue, "find"):
             with contextlib.ExitStack() as stack:
