@@ -18,6 +18,8 @@ class Scheduler:
         self.now = 0.0
         self.events = 0
         self._asleep_until_s = 0.0
+        self.sleeps: list[tuple[float, float]] = []
+        """The start and the end of each time that all machines were suspended."""
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
 
@@ -58,3 +60,4 @@ class Scheduler:
     def sleep(self, seconds: float) -> None:
         """Mark all machines as suspended. Time goes on."""
         self._asleep_until_s = self.now + seconds
+        self.sleeps.append((self.now, self._asleep_until_s))

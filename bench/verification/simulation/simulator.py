@@ -237,6 +237,7 @@ class Simulation:
         self.faults.heal()
         if self.cluster.store is not None:
             self.cluster.store.heal()
+        self.checkers.healed_s = self.scheduler.now
         self.clients.finish()
         if self.users is not None:
             self.users.finishing = True
@@ -253,7 +254,8 @@ class Simulation:
                 extended = True
             if self.scheduler.now >= self.faults.end_s + limit_s:
                 # Busy consumers keep the logs moving, which can hide a stuck queue.
-                causes = "; ".join(filter(None, (unsettled, self.checkers.queues.undone())))
+                undone = self.checkers.queues.undone(), self.checkers.missing_runs()
+                causes = "; ".join(filter(None, (unsettled, *undone)))
                 raise Violation(f"no convergence within {limit_s:g} s: {causes}")
             self.scheduler.run_until(self.scheduler.now + POLL_S)
             unsettled = self.unsettled()

@@ -3,9 +3,11 @@
 import gc
 import tracemalloc
 
+import msgspec
 import pytest
 
 from coterie.protocols.plugin import FOREVER
+from coterie.protocols.queue.delivery.timers import Timers
 from coterie.protocols.queue.messages import (
     ACK,
     NACK,
@@ -13,13 +15,20 @@ from coterie.protocols.queue.messages import (
     Declaration,
     DeclareSettings,
     Purge,
+    Row,
+    ScheduleRow,
     Settle,
     Settlement,
     SomeSettings,
 )
-from coterie.protocols.queue.state.records import QUEUE_BYTES
+from coterie.protocols.queue.state.groups import Groups
+from coterie.protocols.queue.state.keys import _PACKING, Keys
+from coterie.protocols.queue.state.packed.pages import PagedMap
+from coterie.protocols.queue.state.records import QUEUE_BYTES, Record
+from coterie.protocols.queue.state.schedules import Schedules
 from coterie.protocols.queue.state.store import UNUSED
 from coterie.protocols.queue.state.table import QueueTable
+from coterie.protocols.queue.state.usage import Totals, Usage
 from coterie.protocols.queue.trimming import IDLE_S
 
 from support.control_group import restore
@@ -137,3 +146,57 @@ def test_only_an_idle_queue_is_trimmed_and_then_costs_no_turn(monkeypatch):
     env.idle()
     assert store.waiting is UNUSED.records is not containers[0]
     assert env.plugin.deadline() is None
+
+
+def groups_of(members):
+    def build(usage, count):
+        groups = Groups(usage)
+        for number in range(count):
+            record = Record((1 << 40) + number, Row(b"", group=f"tenant/{number // members}"), 0)
+            group = groups.join(record, is_delayed=False)
+            group.turn, group.offered, group.ready_bytes = record.id + 1, record.id, 1_000
+        return groups
+
+    return build
+
+
+def keys_in_pages_of(entries):
+    def build(usage, count):
+        keys = Keys(usage)
+        keys.by_id = PagedMap(_PACKING._replace(page_entries=entries), usage)
+        for number in range(count):
+            keys.add((1 << 40) + (number << 14), f"order/{number}")
+        return keys
+
+    return build
+
+
+def schedules_on_a_leader(usage, count):
+    schedules, timers, now_us = Schedules(usage), Timers(), 1 << 50
+    for number in range(count):
+        row = Row(BODY, headers=(("task", "report"),))
+        sent = ScheduleRow(f"tenant/{number}", row, "30 2 * * *", "Europe/Berlin", 0, now_us)
+        schedule = msgspec.msgpack.decode(msgspec.msgpack.encode(sent), type=ScheduleRow)
+        schedules.declare(msgspec.structs.replace(schedule, last_id=now_us), now_us + number)
+        for retry_us in range(2):  # A timer's earlier time may stay in the heap.
+            timers.set(("q", schedule.name), now_us + number - retry_us)
+    return schedules, timers
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        groups_of(1),
+        groups_of(500),
+        keys_in_pages_of(64),
+        keys_in_pages_of(9_999),
+        schedules_on_a_leader,
+    ],
+    ids=["groups", "members", "packed keys", "keys", "schedules"],
+)
+def test_the_accounts_cover_groups_keys_and_schedules(build, traced):
+    usage, before = Usage(Totals()), tracemalloc.get_traced_memory()[0]
+    built = build(usage, 1_500)
+    measured = tracemalloc.get_traced_memory()[0] - before
+    print(usage.fixed / 1500, measured / 1500)
+    assert built and 0.95 * measured <= usage.fixed <= 1.5 * measured

@@ -8,12 +8,14 @@ from typing import Any
 from .....nodes.engine.engine import Engine
 from .....protocols.common.scopes import scoped
 from .....protocols.placement.ring import partition_of
+from .....protocols.plugin import Moment
 from .....protocols.queue.messages import LostFile, QueueSettings
 from .....protocols.queue.state.queue import Queue
 from .....protocols.queue.state.records import Record as Message
 from .....protocols.queue.state.records import SealedRow
 from ...histories.history import Value
-from ...histories.queues import check_queue
+from ...histories.job_edits import JobEdits
+from ...histories.queues import Order, check_queue
 from ..mix import LONG_LEASE_US
 from ..node import SimulatedNode, engines_of, is_loaded
 from ..scheduler import Scheduler
@@ -68,6 +70,8 @@ class QueueChecker(Checker):
         self.has_mislaid_file = False
         self.discarding: set[str] = set()
         """The queues whose dead letters an operator may have discarded."""
+        self.unordered: set[str] = set()
+        """The queues whose groups may run several jobs at once."""
         self._listed_as_lost: dict[tuple[str, int], int] = {}
         """How many messages an operator agreed to lose, by queue and body file."""
         self._given_up: dict[str, set[str]] = {name: set() for name in self.names}
@@ -91,14 +95,15 @@ class QueueChecker(Checker):
     def listed_as_lost(self, name: str) -> int:
         return sum(count for (queue, _), count in self._listed_as_lost.items() if queue == name)
 
-    def _excused(self, name: str) -> list[Value]:
-        """The unacknowledged bodies that an operator may have removed."""
+    def _excused(self, name: str, edits: JobEdits) -> list[Value]:
+        """The unacknowledged bodies that an operator or an edit may have removed."""
         notes = self.log.of(name)
         acked = {n.arguments["body"] for n in notes if n.action == "ack" and n.outcome == "done"}
         removed = [n for n in notes if n.action == "put" and n.result in self._given_up[name]]
         if name in self.discarding:
             removed += [n for n in notes if n.action == "reject" and n.outcome != "refused"]
-        return [n.arguments["body"] for n in removed if n.arguments["body"] not in acked]
+        bodies = [note.arguments["body"] for note in removed] + edits.excused()
+        return [body for body in bodies if body not in acked]
 
     def left(self) -> list[str]:
         """The queues that hold anything but dead letters and the long jobs of crashed workers."""
@@ -121,6 +126,13 @@ class QueueChecker(Checker):
         """The queue on each up-to-date replica that has it."""
         found = [self._queue(engine, name) for engine in self._up_to_date(name)]
         return [queue for queue in found if queue is not None]
+
+    def latest(self, name: str) -> tuple[Queue, Moment] | None:
+        """The queue on an up-to-date replica, and that replica's last operation."""
+        for engine in self._up_to_date(name):
+            if (queue := self._queue(engine, name)) is not None:
+                return queue, engine.replicas[self._group(name)].moment
+        return None
 
     def _up_to_date(self, name: str) -> list[Engine]:
         """A node that just restarted has applied little."""
@@ -170,13 +182,15 @@ class QueueChecker(Checker):
                         if str(held.id) not in self._given_up[name]
                     ]
             end = self.log.begin("the end", name, "remaining")
-            remaining += self._excused(name)
+            edits = JobEdits(self.log.of(name), remaining.copy())
+            remaining += self._excused(name, edits)
             for queue in self.current(name)[:1]:
                 if queue.dropped:
                     raise Violation(f"{name} dropped {queue.dropped} dead letters")
             self.log.done(end, remaining)
-            verdict = check_queue(self.log.of(name))
-            for violation in verdict.violations:
+            order: Order = "none" if name in self.unordered else "groups"
+            verdict = check_queue(self.log.of(name), order=order)
+            for violation in edits.check().violations + verdict.violations:
                 raise Violation(f"{name}: {violation.kind}: {violation.text}")
             for count in self.counts:
                 self.counts[count] += getattr(verdict, count)

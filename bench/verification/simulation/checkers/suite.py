@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from .....protocols.errors import Code
 from .....protocols.mesi.messages import Settings, WriteBack
 from .....protocols.plugin import Failure, Request, Result
+from ..mix import SCHEDULED_QUEUE, SCHEDULES
 from ..node import SimulatedNode
 from ..scenario import Scenario
 from ..scheduler import Scheduler
@@ -18,7 +19,9 @@ from .cache_keys import CacheKeysChecker
 from .counter import CounterChecker
 from .events import EventChecker
 from .locks import LockChecker
+from .queue_limits import LimitChecker
 from .queues import QueueChecker
+from .schedules import ScheduleChecker
 from .shadow import Committed
 from .strict import StrictChecker
 from .topics import TopicChecker
@@ -60,7 +63,30 @@ class Checkers:
         """Each memoized record's revision, and the highest whose `invalidate` has returned."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
+        self.queue_limits = {
+            name: LimitChecker(self.queues, name, limits, self.reached.add)
+            for name, limits in scenario.queue_limits.items()
+        }
+        self.queues.unordered.update(
+            name for name, limits in scenario.queue_limits.items() if limits.group_concurrency > 1
+        )
+        self.schedules = {
+            name: ScheduleChecker(scheduler, name, period_s, self.reached.add)
+            for name, (_, period_s) in SCHEDULES.items()
+        }
         self.topics = TopicChecker()
+        self.healed_s: float | None = None
+        """When the faults stopped."""
+
+    def missing_runs(self) -> str:
+        """Describe a schedule's run that has yet to come, or return "". A schedule that was
+        declared by a wrong clock alone may start up to an hour late."""
+        if self.queues.listed_as_lost(SCHEDULED_QUEUE):
+            return ""
+        has_wrong_clock = any(node.clock.wall_error_s for node in self.queues.nodes.values())
+        until_s = None if has_wrong_clock else self.healed_s
+        checkers = [one for one in self.schedules.values() if not one.is_closed]
+        return "; ".join(filter(None, (checker.missing(until_s) for checker in checkers)))
 
     def begin_strict(self) -> None:
         self.strict.enabled = True

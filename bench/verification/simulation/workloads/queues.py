@@ -18,11 +18,14 @@ from .....clients.errors import Full
 from .....clients.queues.consumer import AsyncMessages
 from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
+from .job_edits import JobEditor
 from .jobs import Jobs
 from .memory_pressure import squeeze
 from .process import Process
 from .queue_operator import QueueOperator
 from .queue_settings import SettingsUser
+from .reminders import ReminderUser
+from .schedules import ScheduleUser
 from .selector import SelectingWorker
 
 BACKLOG, FAST_S, FAST_BATCH = 80, 0.002, 4
@@ -72,6 +75,12 @@ class QueueUser:
             process.spawn(QueueOperator(process, [one.queue for one in self._jobs.values()]).run())
         if scenario.stream("queue settings").random() < 0.5 and not scenario.options.strict:
             process.repeat(SettingsUser(process).step, pace_s=0.3)
+        if scenario.edits_jobs:
+            JobEditor(process, list(self._jobs.values())).start(self._has_work)
+            if process.chance(0.5):
+                process.repeat(ReminderUser(process).step, pace_s=0.1, cancels=0.02)
+        if scenario.has_schedules:
+            process.spawn(ScheduleUser(process).run())
         # A backlog that fills small disks brings its own pressure, and expects no other refusal.
         if scenario.squeezes and not scenario.small_disks:
             process.spawn(squeeze(process))
