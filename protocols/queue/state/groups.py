@@ -6,6 +6,7 @@ Every message may have a group of its own, so the small groups of a backlog are 
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterator
 from itertools import chain
 
@@ -30,7 +31,7 @@ class Group(msgspec.Struct, gc=False):
     """A group's ready and delayed messages. `members` has the position and the id of each.
 
     - `offered`: the one that may be leased, or 0. It ranks no earlier than `turn`.
-    - `further`: how many more could be leased after it.
+    - `behind`: how many are ready behind it. While the group has leases, only those that may join.
     - `ready`, `ready_bytes`: a measure of the ready ones.
     - `is_delayed`: they wait for a delay.
     """
@@ -38,7 +39,7 @@ class Group(msgspec.Struct, gc=False):
     members: SortedPairs
     turn: int = 0
     offered: int = 0
-    further: int = 0
+    behind: int = 0
     ready: int = 0
     ready_bytes: int = 0
     is_delayed: bool = False
@@ -53,7 +54,7 @@ class Group(msgspec.Struct, gc=False):
         return message, not self.ready
 
     def packed(self) -> list[int]:
-        packed = [self.turn, self.offered, self.further, self.ready, self.ready_bytes]
+        packed = [self.turn, self.offered, self.behind, self.ready, self.ready_bytes]
         packed.append(int(self.is_delayed))
         for position, message in self.members:
             packed += position % DELAYED_BIT - message, message
@@ -61,17 +62,17 @@ class Group(msgspec.Struct, gc=False):
 
     @classmethod
     def unpacked(cls, packed: list[int]) -> Group:
-        turn, offered, further, ready, ready_bytes, is_delayed, *rest = packed
+        turn, offered, behind, ready, ready_bytes, is_delayed, *rest = packed
         members = SortedPairs("QQ")
         for number, (shift, message) in enumerate(zip(rest[::2], rest[1::2], strict=True)):
             members.add(message + shift + (0 if number < ready else DELAYED_BIT), message)
-        return cls(members, turn, offered, further, ready, ready_bytes, bool(is_delayed))
+        return cls(members, turn, offered, behind, ready, ready_bytes, bool(is_delayed))
 
 
 class Groups:
     """Only a group from `open`, `join` or `leave` may be changed, and only until `pack`."""
 
-    __slots__ = ("_open", "_packed", "_turns", "_usage")
+    __slots__ = ("_by_behind", "_delayed", "_open", "_packed", "_turns", "_usage")
 
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
@@ -79,6 +80,9 @@ class Groups:
         self._packed = PackedNames(usage)
         self._turns = 0
         """How many groups have a turn."""
+        self._delayed = 0
+        self._by_behind: dict[int, int] = {}
+        """How many groups have each `behind`. A new `group_concurrency` need not visit them."""
 
     def __iter__(self) -> Iterator[str]:
         return chain(self._open, self._packed)
@@ -102,6 +106,7 @@ class Groups:
         name = record.row.group
         group = self.open(name) or self._add(name, Group(SortedPairs("QQ")))
         group.members.add(record.position + is_delayed * DELAYED_BIT, record.id)
+        self._delayed += is_delayed
         self._usage.add_fixed(MEMBER_BYTES)
         return group
 
@@ -110,6 +115,7 @@ class Groups:
         group = self.open(name := record.row.group)
         assert group is not None, name
         group.members.remove(record.position + is_delayed * DELAYED_BIT, record.id)
+        self._delayed -= is_delayed
         self._usage.add_fixed(-MEMBER_BYTES)
         if not group.members.count:
             self._turns -= group.turn > 0
@@ -128,11 +134,26 @@ class Groups:
         packed = ((name, values[0]) for name, values in self._packed.capture())
         return heapq.merge(sorted(unsorted), packed)
 
-    def with_several(self) -> list[str]:
-        """The groups that have more than one message."""
-        single = len(Group(SortedPairs("QQ")).packed()) + 2
-        packed = [name for name, values in self._packed.capture() if len(values) > single]
-        return [name for name, group in self._open.items() if group.members.count > 1] + packed
+    def set_behind(self, group: Group, behind: int) -> None:
+        if group.behind and (left := self._by_behind.pop(group.behind) - 1):
+            self._by_behind[group.behind] = left
+        if behind:
+            self._by_behind[behind] = self._by_behind.get(behind, 0) + 1
+        group.behind = behind
+
+    def sum_behind(self, most: int) -> int:
+        """The sum of each group's `behind`, or of `most` if that is less."""
+        return sum([count * min(behind, most) for behind, count in self._by_behind.items()])
+
+    def partly_delayed(self) -> list[str]:
+        """The groups with both ready and delayed members. Any delayed member makes it read all."""
+        if not self._delayed:
+            return []
+        found = [name for name, one in self._open.items() if 0 < one.ready < one.members.count]
+        for name, (_, _, _, ready, _, _, *pairs) in self._packed.capture():
+            if 0 < ready < len(pairs) // 2:
+                found.append(name)
+        return found
 
     def pack(self, name: str) -> None:
         group = self._open.get(name)
@@ -152,6 +173,8 @@ class Groups:
     def recount(self, usage: Usage) -> None:
         """Charge `usage` what the groups should have charged their own."""
         assert self._turns == sum(self[name].turn > 0 for name in self)
+        assert self._delayed == sum(self[name].members.count - self[name].ready for name in self)
+        assert self._by_behind == Counter(filter(None, (self[name].behind for name in self)))
         usage.add_fixed(sum(_memory(name, group) for name, group in self._open.items()))
         self._packed.recount(usage)
 

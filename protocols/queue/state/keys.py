@@ -17,7 +17,7 @@ from .packed.pairs import SortedPairs
 from .records import STEP, text_memory
 from .usage import Usage
 
-KEY_BYTES, INDEX_BYTES = 170, 18
+KEY_BYTES, INDEX_BYTES = 190, 18
 """Measured memory of a key that is not packed, besides its text; and of its entry in the index."""
 
 NEWEST = 16

@@ -168,7 +168,7 @@ class MessageStore:
         """Waiting and delayed messages that have been delivered before."""
         self.groups = UNUSED.groups
         self.further = 0
-        """The sum of each `Group.further`."""
+        """How many more messages of their groups could be leased after those that they offer."""
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
         self.behind_delay = 0
@@ -691,10 +691,11 @@ class MessageStore:
     # --- groups ---------------------------------------------------------------------------------
 
     def set_group_concurrency(self, concurrency: int) -> None:
-        """A change visits every group that it can affect."""
+        """A change visits the groups that have leases, and those that a delay may hold up."""
         if concurrency != self.group_concurrency:
             self.group_concurrency = concurrency
-            for name in dict.fromkeys([*self.in_flight, *self.groups.with_several()]):
+            self.further = self.groups.sum_behind(concurrency - 1)
+            for name in dict.fromkeys([*self.in_flight, *self.groups.partly_delayed()]):
                 if (group := self.groups.open(name)) is not None:
                     self._on_group_changed(group, name)
 
@@ -762,9 +763,11 @@ class MessageStore:
             group.is_delayed = is_delayed
             self.behind_delay += group.ready if is_delayed else -group.ready
         wanted = 0 if is_delayed else head
-        further = min(free, group.ready) - 1 if wanted else 0
-        self.further += further - group.further
-        group.further = further
+        most = free if name in self.in_flight else group.ready
+        if (behind := min(most, group.ready) - 1 if wanted else 0) != group.behind:
+            places = self.group_concurrency - 1
+            self.further += min(behind, places) - min(group.behind, places)
+            self.groups.set_behind(group, behind)
         if wanted == group.offered:
             return
         if group.offered:

@@ -198,5 +198,4 @@ def test_the_accounts_cover_groups_keys_and_schedules(build, traced):
     usage, before = Usage(Totals()), tracemalloc.get_traced_memory()[0]
     built = build(usage, 1_500)
     measured = tracemalloc.get_traced_memory()[0] - before
-    print(usage.fixed / 1500, measured / 1500)
     assert built and 0.95 * measured <= usage.fixed <= 1.5 * measured

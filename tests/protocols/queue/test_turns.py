@@ -4,6 +4,7 @@ import pytest
 
 from coterie.protocols import features
 from coterie.protocols.queue.messages import ConfigureSettings, Put, Row, SomeSettings
+from coterie.protocols.queue.state.packed.names import PackedNames
 
 from support.queue_partition import SECOND, Partition
 
@@ -98,6 +99,17 @@ def test_a_higher_concurrency_frees_the_messages_behind_a_delay(partition, is_se
     assert partition.lease() == []
     partition.settle("ack", first)
     assert len(partition.lease(9)) == 1
+
+
+def test_a_new_concurrency_reads_no_group_of_a_backlog(partition, monkeypatch):
+    for number in range(20):
+        partition.put(b"1", b"2", b"3", group=f"tenant/{number}")
+    partition.apply(partition.sealing())
+    with monkeypatch.context() as patch:
+        for method in ("capture", "pop"):
+            patch.setattr(PackedNames, method, lambda *_: pytest.fail("it read a group"))
+        configure(partition, group_concurrency=2)
+    assert partition.queue().store.available == 40
 
 
 def test_a_lower_concurrency_holds_once_enough_leases_have_ended(partition):
