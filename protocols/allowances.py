@@ -87,7 +87,8 @@ class Allowances:
 
     # What a node must be able to take on top
     plugin_snapshots: Allowance = field(default_factory=Allowance)
-    """A plugin chooses the size of its snapshot's chunks, so this has no limit."""
+    """A plugin chooses the size of its snapshot's chunks, so this can exceed its limit. The use is
+    an estimate, which a snapshot then corrects."""
 
     # The entries that a restart holds
     least_replay: Allowance = field(default_factory=Allowance)

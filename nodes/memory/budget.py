@@ -33,6 +33,9 @@ RESERVE_DIVISOR = 20
 RESIDENT_SHARE = 0.93
 """Beyond this, memory that is free but resident counts as used."""
 
+SNAPSHOT_BYTES = sum(LEAST) // 2
+"""What a plugin's snapshot may take of the buffers' memory. The rest of it counts as used."""
+
 LEAST_DIVISOR, LEAST_MAX = 16, 256 << 20
 
 PROMISED_SHARE = 0.75
@@ -219,9 +222,9 @@ class MemoryBudget:
         if (left := resident_max - (self._meter.resident_bytes - passing)) < reserve:
             self._uncounted = max(self._uncounted, limit - left - counted)
         # Large chunks fit only if the node holds less.
-        for_snapshots = max(0, self.allowances.plugin_snapshots.used() - sum(LEAST) // 2)
-        used = counted + self._uncounted + for_snapshots
-        self.use = MemoryUse(used, limit, reserve)
+        held, snapshots = counted + self._uncounted, self.allowances.plugin_snapshots
+        snapshots.set_limit(SNAPSHOT_BYTES + max(0, limit - reserve - held) // 2)
+        self.use = MemoryUse(held + max(0, snapshots.used() - SNAPSHOT_BYTES), limit, reserve)
         self._peak_used = max(self._peak_used, self.use.used)
 
     def _volatile_limit(self) -> int:

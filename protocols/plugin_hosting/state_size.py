@@ -58,7 +58,7 @@ class StateSize:
             if self._copied_part is not None and not is_lazy:
                 self._copied_part = max(self._copied_part, 1.0)
             self._included_bytes = max(self._included_bytes, included_bytes)
-            self._largest_bytes = min(self._largest_bytes, self._unsaved_bytes())
+            self._largest_bytes = min(self._largest_bytes, self.unsaved_bytes())
 
         return measured()
 
@@ -68,7 +68,7 @@ class StateSize:
 
     def snapshot_bytes(self, count_rows: Callable[[], int]) -> int:
         """The further memory that saving or loading the machine takes, unless it is small."""
-        if self._saved_bytes + self._unsaved_bytes() < SMALL_BYTES:
+        if self._saved_bytes + self.unsaved_bytes() < SMALL_BYTES:
             return 0
         rows, part = count_rows(), self._copied_part
         if part is None:
@@ -77,7 +77,8 @@ class StateSize:
 
     def _encoded_bytes(self, rows: int) -> int:
         row_bytes = max(self._largest_bytes, self._saved_bytes // max(1, self._saved_rows))
-        return min(self._saved_bytes + self._unsaved_bytes(), rows * row_bytes)
+        return min(self._saved_bytes + self.unsaved_bytes(), rows * row_bytes)
 
-    def _unsaved_bytes(self) -> int:
+    def unsaved_bytes(self) -> int:
+        """The operations since the last snapshot, which the estimates may take for growth."""
         return self._applied_bytes - self._included_bytes

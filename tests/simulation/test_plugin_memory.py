@@ -1,13 +1,18 @@
 """What a third-party plugin may do while a node is short of memory."""
 
+import functools
+
 import msgspec
 import pytest
 
+from coterie.protocols.allowances import NO_LIMIT, Allowance, Allowances
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.memory import DELAY_S, SMALL_USERS, MemoryUse
 from coterie.protocols.placement.sizes import sizes_of
 from coterie.protocols.plugin import Failure, Internal, Operation, Replicated, Result, StateMachine
+from coterie.protocols.plugin_hosting import node_plugins, state_size
 from coterie.protocols.plugin_hosting.state_size import StateSize
+from coterie.protocols.raft.snapshotting.rewriting import Rewriter
 from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.traits import declare
 
@@ -207,3 +212,25 @@ def test_a_snapshot_corrects_the_estimate():
     size.on_applied(1_000)
     list(chunks)
     assert 1_100 <= size.estimate(rows=3) < 2_000
+
+
+@pytest.mark.parametrize(("limit", "is_corrected"), [(len(LARGE), True), (NO_LIMIT, False)])
+def test_overwrites_that_look_like_growth_get_a_snapshot_if_memory_is_scarce(
+    monkeypatch, limit, is_corrected
+):
+    snapshots = Allowance()  # of all three nodes
+    allowances = functools.partial(Allowances, plugin_snapshots=snapshots)
+    monkeypatch.setattr("coterie.bench.verification.simulation.shares.Allowances", allowances)
+    for module in (node_plugins, state_size):
+        monkeypatch.setattr(module, "SMALL_BYTES", 2 * len(LARGE))
+    # The simulator's small WAL segments would cause snapshots too.
+    monkeypatch.setattr(Rewriter, "on_pinning", lambda *_: None)
+    site = Site()
+    for n in range(5):
+        site.call(Store(f"small{n}", b""))
+        site.call(Store("overwritten", LARGE))
+    site.wait(0.5)
+    snapshots.set_limit(limit)
+    site.call(Take("wakes the nodes"))
+    site.wait(1)
+    assert (snapshots.used() < len(LARGE)) is is_corrected

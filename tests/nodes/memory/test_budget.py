@@ -246,6 +246,18 @@ def test_a_plugins_large_chunks_count_before_a_snapshot_needs_them(monkeypatch):
     assert is_short()
 
 
+@pytest.mark.parametrize("held_mib", [60, 100, 135])
+def test_a_plugins_estimate_is_corrected_before_it_makes_the_node_short(monkeypatch, held_mib):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
+    meter = FixedMeter()
+    budget = new_budget(meter=meter)
+    snapshots = budget.allowances.plugin_snapshots
+    snapshots.count(lambda: snapshots.limit)
+    meter.in_use = held_mib * MIB
+    budget.update(members=1)
+    assert budget.use.used > meter.in_use and not budget.use.is_short
+
+
 def test_volatile_values_give_way_before_the_node_is_short(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
     meter = FixedMeter()
