@@ -185,6 +185,7 @@ def test_the_sealed_part_of_a_put_can_be_found(partition):
     partition.apply(partition.sealing(block_bytes=1, file_bytes=50))
     assert partition.queue().store.usage.sealed and partition.queue().store.usage.resident
     assert [find(partition, id=message).id for message in ids] == list(ids)
+    assert cancel(partition, *ids[::2]) == 5 and drain(partition) == [b"body"] * 5
 
 
 def test_a_message_whose_body_is_unreadable_can_be_cancelled(partition):

@@ -27,6 +27,7 @@ def env():
 
 
 def received_after(env, seconds):
+    env.turn()
     env.pass_time(seconds)
     env.rest()
     return [body for _, _, bodies in env.notified() for body in bodies]
