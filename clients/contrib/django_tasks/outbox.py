@@ -131,7 +131,8 @@ class Outbox:
     def ids_with_key(self, queue_name: str, message_key: str) -> list[str]:
         """The tasks that this thread can see in the outbox, and that have this key."""
         ending = ids.queue_tag(queue_name) + message_key
-        found = [one for one in list(_pending) if one.endswith(ending)]
+        pending = (ref() for ref in _pending.valuerefs())  # Other threads may change the dict.
+        found = [one.record.id for one in pending if one and one.record.id.endswith(ending)]
         if is_installed():
             for table in self._all_tables():
                 found += table.ids_ending_with(ending) if table.exists() else ()

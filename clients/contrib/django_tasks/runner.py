@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
 
@@ -72,7 +72,7 @@ class Runner:
             started = self._worker.started
             sent = self._worker.backend.send_leftovers(everything=True)
             WORKER.call(self._selection.discover)
-            self._open_new_queues()
+            WORKER.call(lambda: list(self._open_new_queues()))
             others = [in_thread(self._help) for _ in range(self._threads - 1)]
             try:
                 self._run_ready()
@@ -88,23 +88,27 @@ class Runner:
             raise CoterieError("too many tasks run on beyond their time limit; restart the worker")
         return not (self.is_stopped or self._worker.is_spent.is_set())
 
-    def _open_new_queues(self) -> list[Source]:
+    def _open_new_queues(self) -> Iterator[Source]:
+        """Raises in an outage. The next call goes on with the queues that are left."""
         backend = self._worker.backend
         names = [name for name in self._selection.names if name not in self._sources]
         for name in names:
             limits = limits_of(backend.options, name)
-            self._sources[name] = WORKER.call(partial(Source, backend.site, name, COPIES, **limits))
+            self._sources[name] = Source(backend.site, name, COPIES, **limits)
+            yield self._sources[name]
         if names:
             self._announce(names)
-        return [self._sources[name] for name in names]
 
     def _consume_new_queues(self, consumers: dict[Consumer, Future[None]]) -> None:
-        with contextlib.suppress(*OUTAGE_ERRORS):
+        """It waits out no outage, so that the worker can be stopped during one."""
+        try:
             self._selection.discover()
-        for source in self._open_new_queues():
-            handle = partial(self._worker.handle, source)
-            consumer = source.queue.consume(handle, concurrency=self._threads)
-            consumers[consumer] = in_thread(consumer.join)
+            for source in self._open_new_queues():
+                handle = partial(self._worker.handle, source)
+                consumer = source.queue.consume(handle, concurrency=self._threads)
+                consumers[consumer] = in_thread(consumer.join)
+        except OUTAGE_ERRORS as error:
+            logger.warning("Waiting for the cluster: %s", error)
 
     def _send_leftovers(self, has_ended: threading.Event) -> None:
         while not has_ended.is_set():

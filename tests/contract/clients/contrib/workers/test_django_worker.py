@@ -348,6 +348,14 @@ def test_a_task_is_failed_while_it_is_rejected_and_ready_in_a_worker_after_a_red
     """)
 
 
+def test_a_worker_that_has_never_reached_the_cluster_can_be_stopped(project):
+    project.run("", URL="coterie://127.0.0.1:1")
+    with project.worker() as worker:
+        until(lambda: "Waiting for the cluster" in project.read("log"), "the wait")
+        worker.terminate()
+        assert worker.wait(30) == 0
+
+
 def test_reload_runs_the_changed_code(project):
     project.run("note.enqueue('old')")
     jobs = project.directory / "jobs.py"
