@@ -246,8 +246,11 @@ class QueueCluster(PartitionedCluster):
             )
             for h in lease
         ]  # fmt: skip
-        declared = self.table(row.queue).queues[row.queue].declared
-        return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries), declared=declared)
+        state = self.table(row.queue).queues[row.queue]
+        return queue.Delivered(
+            row.queue, row.consumer, after, tuple(deliveries), declared=state.declared,
+            no_prefetch=state.pace is not None,
+        )  # fmt: skip
 
     def _notify(self, client: int, notification: Any) -> None:
         if not self.lose_notification(notification):

@@ -352,6 +352,8 @@ class FlowControl:
             self._change(stream, Event.LOSS)
             return
         stream.queue.takeable = notification.takeable
+        if notification.no_prefetch:  # Credit for it would put off the request for each message.
+            stream.stop_prefetch()
         if new := [one for one in notification.deliveries if one.token > stream.known_token]:
             self._add_to_buffer(stream, new, now)
 

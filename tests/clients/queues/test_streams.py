@@ -35,6 +35,7 @@ from coterie.protocols.queue.messages import (
     Settle,
     UpdateCredit,
 )
+from coterie.protocols.queue.state.pace import Pace
 
 from support.client_harness import ENDPOINTS
 from support.queue_harness import PLAIN, QueueClient, QueueCluster, Upgraded, bodies
@@ -703,6 +704,15 @@ def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
     del cluster.requests[:]
     drive(user, subscription, 20, 0.002)
     assert len(credit_updates(cluster)) < 6, "credit is renewed by the handful"
+
+
+def test_a_fast_consumer_asks_for_each_message_of_a_queue_with_a_rate(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 100)
+    cluster.table("jobs").queues["jobs"].pace = Pace("10000/s")
+    drive(user, iteration("jobs"), 100, 0.002)
+    asked = [row for row in credit_updates(cluster) if row.credit]
+    assert len(asked) >= 100 and all(row.credit == row.waiting for row in asked)
 
 
 @pytest.mark.parametrize("wanted", [1, 100])

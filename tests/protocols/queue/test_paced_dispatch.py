@@ -48,6 +48,12 @@ def test_a_rate_allows_no_prefetch(env):
     assert received_after(env, INTERVAL_S) == []
 
 
+def test_a_delivery_says_that_there_is_no_prefetch(env):
+    come(env)
+    env.rest()
+    assert [one.no_prefetch for _, one in env.notifications()] == [True]
+
+
 def test_a_new_leader_keeps_the_pace(env):
     come(env, client=8)
     env.notified()
