@@ -506,10 +506,10 @@ class AsyncQueue(Named):
         return await self._peeked(replace(query, soonest=True))
 
     async def cancel(self, ids: Iterable[str] | None = None, *, key: str | None = None) -> int:
-        """Delete the ready or delayed messages with these ids, or the one that waits for this key,
-        and return their count.
+        """Delete the ready or delayed messages with these ids or this key, and return their count.
 
-        A message that is counted never starts. One that a worker already has is not counted.
+        That includes a message that waits for a retry. A message that is counted never starts. One
+        that a worker already has is not counted.
         """
         numbers, key = _named("cancel", ids, key)
         return await self._edit(CancelMessages(self.name, key=key), numbers)

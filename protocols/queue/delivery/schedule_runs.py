@@ -5,7 +5,7 @@ a run nor doubles one.
 
 A run waits until the one before it has been leased. If the cluster or the workers were away for
 less than `CATCH_UP_US`, every missed run then follows. After a longer absence, one run stands for
-them all.
+them all, unless its ttl would end before the next.
 
 All clocks may have been wrong together, as on a single node. Once they are set back by more than
 `SET_BACK_US`, the schedules follow. After a smaller step they wait, so that no run is repeated.
@@ -136,7 +136,9 @@ class ScheduleRuns:
             return self._move(queue, schedule, after_us, puts=True)
         waited_us = self._port.real_time_us(self._group) - last.at_us
         if waited_us >= CATCH_UP_US:
-            return self._move(queue, schedule, wall_us, puts=False)
+            skip = self._move(queue, schedule, wall_us, puts=False)
+            if not 0 < last.row.ttl_us <= waited_us + skip.next_us - wall_us:
+                return skip
         retry_us = min(RETRY_MAX_US, max(RETRY_MIN_US, waited_us // 4))
         self._timers.set((queue.name, schedule.name), wall_us + retry_us)
         return None

@@ -3,6 +3,8 @@
 A key *holds* its message until the first lease, and again if that message is returned without a
 delivery. A prefetched message may start at any moment without the leader's consent. So it can be
 neither cancelled nor moved, and a put with its key adds a new message.
+
+To cancel or move a message, its key need not hold it. So those also reach one that awaits a retry.
 """
 
 from __future__ import annotations
@@ -36,16 +38,17 @@ def put_with_key(queue: Queue, moment: Moment, put: Put) -> Result:
     if row.dedup_id and (known := queue.dedup.find(row.dedup_id, moment.time_us, window_us)):
         queue.duplicates += 1
         return Stored((known.id,))
-    held = _held_by(store, put.key)
+    held = _held_by(store, put.key, moment)
     if held and not put.replaces:
         queue.duplicates += 1
         message = held[0].id
     else:
         if refused := queue.make_room_for(moment, row, held):
             return refused
-        for record in held and _held_by(store, put.key):  # Making room may have dropped some.
-            store.take_unleased(record)
-            store.forget(record)
+        for record in held:
+            if store.unleased(record.id):  # Making room may have dropped it.
+                store.take_unleased(record)
+                store.forget(record)
         message = moment.number * IDS_PER_OPERATION
         store.own_keys().add(message, put.key)
         queue.put_record(message, row, moment)
@@ -82,13 +85,13 @@ def needs_records(store: MessageStore, operation: CancelMessages | RescheduleMes
 
 
 def _named(store: MessageStore, operation: CancelMessages | RescheduleMessages) -> Iterator[Record]:
-    held = [record.id for record in _held_by(store, operation.key)] if operation.key else []
-    for message in dict.fromkeys([*held, *operation.ids]):
+    keyed = store.keys.messages_with(operation.key) if operation.key else []
+    for message in dict.fromkeys([*keyed, *operation.ids]):
         if record := store.unleased(message) or store.give_record(message):
             yield record
 
 
-def _held_by(store: MessageStore, key: str) -> list[Record]:
+def _held_by(store: MessageStore, key: str, moment: Moment) -> list[Record]:
     """A message with a token has an expired lease, under which it may yet run and be acked."""
     records = filter(None, map(store.unleased, store.keys.messages_with(key)))
-    return [record for record in records if not record.deliveries and not record.token]
+    return [one for one in records if not (one.deliveries or one.token or one.is_overdue(moment))]

@@ -108,6 +108,20 @@ def test_older_messages_with_a_key_are_found_one_by_one(partition):
     assert [one and one.id for one in found] == [None, *ids]
 
 
+def test_a_message_that_waits_for_a_retry_is_moved_and_cancelled_by_its_key(partition):
+    put_keyed(partition, b"failed")
+    partition.settle("nack", *partition.lease(), argument_us=SECOND)
+    assert reschedule(partition, key="k", delay_s=0) == cancel(partition, key="k") == 1
+    assert drain(partition) == []
+
+
+def test_a_message_whose_ttl_has_ended_absorbs_no_put(partition):
+    put_keyed(partition, b"old", ttl_us=SECOND)
+    partition.pass_time(2, expire=False)
+    put_keyed(partition, b"new")
+    assert drain(partition) == [b"new"]
+
+
 def test_a_replacement_fits_a_full_queue_and_a_refused_one_loses_nothing():
     partition = Partition()
     partition.declare(max_length=2, max_bytes=10)

@@ -235,13 +235,16 @@ class NaiveQueue:
             ids.append(message.id)
         return tuple(ids)
 
-    def held_by(self, key: str) -> list[Message]:
+    def waiting_with(self, key: str) -> list[Message]:
         """The newest first."""
-        waiting = reversed(self.at("ready", "delayed"))
-        return [m for m in waiting if m.key == key and not m.deliveries and not m.token]
+        return [m for m in reversed(self.at("ready", "delayed")) if m.key == key]
+
+    def held_by(self, key: str, time_us: int) -> list[Message]:
+        new = [m for m in self.waiting_with(key) if not m.deliveries and not m.token]
+        return [m for m in new if not m.row.ttl_us or m.at_us + m.row.ttl_us > time_us]
 
     def put_with_key(self, number: int, time_us: int, put: Put) -> int | None:
-        held, (row,) = self.held_by(put.key), put.rows
+        held, (row,) = self.held_by(put.key, time_us), put.rows
         if held and not put.replaces:
             self.counts["duplicates"] += 1
             return held[0].id
@@ -249,7 +252,7 @@ class NaiveQueue:
         self.drops = STEP
         if self.full(1, size(row), others) and not self.make_room(1, size(row)):
             return None
-        for message in self.held_by(put.key):
+        for message in self.held_by(put.key, time_us):
             self.remove(message)
         message = Message(number * IDS_PER_OPERATION, row, time_us, key=put.key)
         if row.delay_us:
@@ -260,7 +263,8 @@ class NaiveQueue:
 
     def named(self, ids: tuple[int, ...], key: str) -> list[Message]:
         found = [self.find(message) for message in dict.fromkeys(ids)]
-        return self.held_by(key) if key else [m for m in found if m in self.at("ready", "delayed")]
+        waiting = self.at("ready", "delayed")
+        return self.waiting_with(key) if key else [m for m in found if m in waiting]
 
     def reschedule(self, number: int, time_us: int, operation: RescheduleMessages) -> int:
         due_us = time_us + operation.delay_us

@@ -49,8 +49,9 @@ class Leader(Harness):
     def _wall_times_us(self, group):
         return tuple(self._epoch_us + self.group.time_us + one * SECOND for one in self.errors_s)
 
-    def schedule(self, name="job", every_s=0, cron=""):
-        schedule = ScheduleRow(name, Row(b"run"), cron, "UTC" if cron else "", every_s * SECOND)
+    def schedule(self, name="job", every_s=0, cron="", ttl_s=0):
+        row = Row(b"run", ttl_us=ttl_s * SECOND)
+        schedule = ScheduleRow(name, row, cron, "UTC" if cron else "", every_s * SECOND)
         (result,) = self.request(PutSchedule("q", schedule))
         self.rest()
         return result
@@ -118,6 +119,16 @@ def test_absent_workers_find_one_message_at_a_time(env, absence_s, served):
     assert env.table.queues["q"].store.ready == 1
     assert env.work() + env.work_after(1) == served
     assert env.work_after(5) == [absence_s + 5]
+
+
+@pytest.mark.parametrize(("ttl_s", "served"), [(100, [200]), (130, [200]), (DAY_S, [100])])
+def test_a_run_that_is_about_to_expire_stands_for_no_later_one(env, ttl_s, served):
+    env.schedule(every_s=100, ttl_s=ttl_s)
+    env.wait(100.5)
+    env.wait(99.5)
+    for _ in range(40):
+        env.wait(1)
+    assert env.work() + env.work_after(1) == served
 
 
 def test_a_run_waits_for_memory(env):
