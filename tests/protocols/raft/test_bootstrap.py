@@ -10,6 +10,7 @@ from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.messages import Introduce, Introduced
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Member
+from coterie.protocols.versions import CLUSTER, OLDEST
 
 from support.raft_harness import PLUGINS, Disk, RaftCluster
 
@@ -137,6 +138,16 @@ def test_an_old_response_of_an_empty_node_does_not_bootstrap() -> None:
         cluster.hand(name, "n1", Introduced(0, member, PLUGINS, requester=55))
     cluster.advance(40.0)
     assert clusters(cluster) == {0}
+
+
+@pytest.mark.parametrize("recorded", [0, 101], ids=["without a log", "at version 1"])
+def test_an_empty_node_stops_only_for_a_peer_that_is_known_to_be_older(recorded) -> None:
+    cluster = RaftCluster(bootstrapped=False)
+    for name in ("n2", "n3"):
+        cluster.crash(name)
+    peer, supported = Member("n2", 102, True), ((CLUSTER, OLDEST),)
+    cluster.hand("n2", "n1", Introduced(7, peer, (), 101, recorded, supported=supported))
+    assert (bool(cluster.ports["n1"].stopped), clusters(cluster)) == (bool(recorded), {0})
 
 
 def test_only_configured_nodes_count_for_bootstrap() -> None:
