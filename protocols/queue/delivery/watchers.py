@@ -42,6 +42,9 @@ OFFERS_MAX, COUNT_MAX = 32, 100
 WATCHED_MAX = 250_000
 """Pairs of a watcher and a queue at one partition."""
 
+EXHAUSTED_DIVISOR = 32
+"""This part of them is allowed once the node has no memory left. Workers must still drain it."""
+
 _TOO_MANY = Failure(Code.FULL, "this partition has its limit of watched queues; use credit")
 
 
@@ -104,7 +107,10 @@ class Watchers:
             self.remove(old)
         if not ranks:
             return None
-        if len(self._watchers) >= CONSUMERS_MAX or self._watched + len(ranks) > WATCHED_MAX:
+        shortage = self._port.memory_shortage(self._group)
+        most = WATCHED_MAX // (EXHAUSTED_DIVISOR if shortage and shortage.is_exhausted else 1)
+        grows = old is None or len(ranks) > len(old.ranks)
+        if len(self._watchers) >= CONSUMERS_MAX or (grows and self._watched + len(ranks) > most):
             return _TOO_MANY
         # Each partition starts with another order, or all would wake the same worker first.
         turn = -crc32(f"{client * self._group}".encode())
