@@ -1,4 +1,4 @@
-"""The outbox of `django.tasks`. Each test is a program of its own, because it needs its settings.
+"""The outbox and the schedules of `django.tasks`. Each test is a program with its own settings.
 
 The programs read the queue in place of a worker, so they see each message that was sent.
 """
@@ -475,4 +475,31 @@ def test_keys_hold_across_transactions_and_a_late_row_replaces_no_newer_task(run
         assert runs == ["first", "newest"] and not rows()
         assert note.get_result(second.id) == note.get_result(kept.id)
         has_no_result(outdated)
+    """)
+
+
+def test_a_deploy_changes_schedules_once_the_old_workers_have_stopped(run):
+    run("""
+        from coterie.clients.contrib.django_tasks.schedules import Schedules
+
+        def release(**hours):
+            task = {"task": "__main__.note"}
+            own = {name: {**task, "cron": f"0 {hours[name]} * * *"} for name in hours}
+            return Schedules("default", own)
+
+        def after_workers_of(*releases):
+            for one in releases:
+                one.apply(backend.site, "default")
+            return {one.name: one.cron and one.cron.split()[1] for one in queue.schedules()}
+
+        queue.schedule("default:foreign", b"", every=3_600)
+        old, new = release(changed=1, removed=2), release(changed=3, added=4)
+        both = {"default:foreign": None, "default:added": "4"}
+        during = {**both, "default:changed": "1", "default:removed": "2"}
+        assert after_workers_of(old, new) == after_workers_of(old) == during
+        assert after_workers_of(new, Schedules("other", {})) == during
+        backend.site.cache("tasks.schedules").clear()  # as when its keys expire
+        assert after_workers_of(new) == {**both, "default:changed": "3"}
+        with pytest.raises(ValueError, match=r"SCHEDULES\\['late'\\].*hour"):
+            release(late=25)
     """)

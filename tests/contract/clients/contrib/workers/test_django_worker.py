@@ -517,30 +517,3 @@ def test_each_run_of_a_periodic_task_has_its_own_result(project):
         assert results[0].enqueued_at < results[1].enqueued_at < results[2].enqueued_at
     """
     project.run(program)
-
-
-def test_a_deploy_changes_schedules_once_the_old_workers_have_stopped(project):
-    project.run("""
-        import pytest
-        from coterie.clients.contrib.django_tasks.schedules import Schedules
-
-        def release(**hours):
-            own = {name: {"task": "jobs.note", "cron": f"0 {hours[name]} * * *"} for name in hours}
-            return Schedules("default", own)
-
-        def after_workers_of(*releases):
-            for one in releases:
-                one.apply(backend.site, "default")
-            return {one.name: one.cron and one.cron.split()[1] for one in queue.schedules()}
-
-        queue.schedule("default:foreign", b"", every=3_600)
-        old, new = release(changed=1, removed=2), release(changed=3, added=4)
-        both = {"default:foreign": None, "default:added": "4"}
-        during = {**both, "default:changed": "1", "default:removed": "2"}
-        assert after_workers_of(old, new) == after_workers_of(old) == during
-        assert after_workers_of(new, Schedules("other", {})) == during
-        backend.site.cache("tasks.schedules").clear()  # as when its keys expire
-        assert after_workers_of(new) == {**both, "default:changed": "3"}
-        with pytest.raises(ValueError, match=r"SCHEDULES\\['late'\\].*hour"):
-            release(late=25)
-    """)
