@@ -57,7 +57,7 @@ class Scheduler:
         """The earliest time at which the machines are not suspended."""
         return max(self.now, self._asleep_until_s)
 
-    def sleep(self, seconds: float) -> None:
+    def suspend(self, seconds: float) -> None:
         """Mark all machines as suspended. Time goes on."""
         self._asleep_until_s = self.now + seconds
         self.sleeps.append((self.now, self._asleep_until_s))

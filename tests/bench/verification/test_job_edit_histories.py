@@ -63,7 +63,7 @@ def test_only_an_edit_excuses_a_loss(records, excused):
 def runs_of(*runs, sleep_s=0):
     """Each run is the time that it serves and the time at which it comes, once a second."""
     scheduler = Scheduler()
-    scheduler.sleep(sleep_s)
+    scheduler.suspend(sleep_s)
     checker = ScheduleChecker(scheduler, "job", 1.0, lambda path: None)
     for number, (due_s, scheduler.now) in enumerate(runs):
         checker.on_run(str(number), due_s)

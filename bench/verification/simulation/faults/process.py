@@ -100,7 +100,7 @@ def sleep(faults: Faults, node: SimulatedNode) -> None:
     """All machines are suspended for up to 90 minutes."""
     seconds = SLEEP_MIN_S + faults.random.random() * (SLEEP_MAX_S - SLEEP_MIN_S)
     faults.count("sleep", f"{seconds:.0f} s")
-    faults.scheduler.sleep(seconds)
+    faults.scheduler.suspend(seconds)
     faults.end_s += seconds
     faults.network.end_s += seconds
     for each in faults.cluster.nodes.values():
