@@ -22,9 +22,10 @@ from ..workers.site import Site
 from ..workers.unclaimed import UNCLAIMED_S
 from . import ids
 from .claims import Claims
-from .deaths import died_at, is_message_of, mark_dead, search_dead_letters
+from .deaths import died_at, mark_dead, search_dead_letters
 from .outbox import Outbox
 from .records import Record, time_text
+from .schedules import as_run
 from .store import Store
 
 MOVED_S = 10.0
@@ -90,8 +91,10 @@ class Finder(NamedTuple):
         for name in [stored.queue_name] if stored else self.names.matching(task_id, self.site):
             queue = self.site.queue(name)
             for message in _candidates(queue, task_id, stored):
-                if message.state != "dead" and is_message_of(task_id, message):
-                    return Located(queue, message, Record.decode(message.body))
+                if message.state != "dead" and (record := Record.decode_if_task(message.body)):
+                    as_run(record, message)
+                    if record.id == task_id:
+                        return Located(queue, message, record)
         return None
 
     def _unstarted(self, task_id: str) -> Record | None:

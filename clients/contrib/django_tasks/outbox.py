@@ -208,7 +208,13 @@ class Outbox:
         """Send a task and delete its rows. Return False if it lacks one of them."""
         if (record := self._read(task_id, databases)) is None:
             return False
-        patience.call(partial(self._sending.row, record, is_first))
+
+        def send() -> None:
+            # While a worker waits out an outage, the task may be sent by another, and cancelled.
+            if current := record if is_first else self._read(task_id, databases):
+                self._sending.row(current, is_first)
+
+        patience.call(send)
         # Whoever has rescheduled the row meanwhile may have found no message yet.
         if (latest := self._read(task_id, databases)) and latest.run_after != record.run_after:
             patience.call(partial(self._sending.move, latest))

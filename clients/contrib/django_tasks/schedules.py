@@ -19,6 +19,7 @@ from django.utils.module_loading import import_string  # type: ignore[import-unt
 
 from ...cache.keys import key
 from ...queues.message import Message
+from ...queues.views import PeekedMessage
 from ..workers.jobs import describe
 from ..workers.site import Site
 from . import ids
@@ -57,7 +58,7 @@ class Periodic(NamedTuple):
         return cls(record, times)
 
 
-def as_run(record: Record, message: Message) -> None:
+def as_run(record: Record, message: Message | PeekedMessage) -> None:
     """Give the record of a schedule's message the id and the time of this run."""
     if "enqueued_at" not in record.times and (name := message.headers.get(RUN_HEADER)):
         record.id = ids.id_of_run(record.queue_name, name, message.enqueued_at)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from .backend import CoterieBackend
 from .records import Record
@@ -40,19 +41,27 @@ class Selection:
         self._excluded = excluded
 
     def discover(self) -> None:
-        """Add the queues in which a task waits. The namespace may have other programs' queues."""
+        """Add the queues in which a task waits, or which have a schedule that may need deleting.
+
+        The namespace may have other programs' queues.
+        """
         if not self.is_open:
             return
         site = self._backend.site
         for found in site.client.queues(site.url.prefix):
             name = found["name"].removeprefix(site.url.prefix)
             is_new = name and name not in self.names and name not in self._excluded
-            if is_new and found["ready"] and self._has_task(name):
+            if is_new and self._has_task(name, found):
                 self.names.append(name)
 
-    def _has_task(self, name: str) -> bool:
-        for message in self._backend.site.queue(name).peek(PEEKED):
-            record = Record.decode_if_task(message.body)
+    def _has_task(self, name: str, stats: Mapping[str, Any]) -> bool:
+        if not (stats["ready"] or stats["schedules"]):
+            return False
+        queue = self._backend.site.queue(name)
+        bodies = [one.body for one in queue.peek(PEEKED)] if stats["ready"] else []
+        bodies += [one.body for one in queue.schedules()] if stats["schedules"] else []
+        for body in bodies:
+            record = Record.decode_if_task(body)
             # The name differs for a task of a nested namespace, such as `shop.eu` in `shop`.
             if record and record.queue_name == name and record.is_for(self._backend.alias):
                 return True

@@ -44,7 +44,7 @@ class Sender:
     def send(self, record: Record, patience: Patience) -> Record:
         """Send a task, and return its record, or that of the task that holds its key."""
         queue = self._site.queue(record.queue_name)
-        holder = patience.call(partial(_holder, queue, record)) if _may_yield(record) else None
+        holder = patience.call(partial(self._holder, queue, record)) if _may_yield(record) else None
         message_id = patience.call(_first_put(record).to(queue, patience.outage))
         return patience.call(partial(self._sent, queue, record, message_id, holder))
 
@@ -56,11 +56,24 @@ class Sender:
             record.send_id = new_send_id()
         queue = self._site.queue(record.queue_name)
         may_be_outdated = record.replaces and not is_first
-        holder = _holder(queue, record) if _may_yield(record) or may_be_outdated else None
+        holder = self._holder(queue, record) if _may_yield(record) or may_be_outdated else None
         if may_be_outdated and _is_newer(holder, record):
             return
         put = _first_put(record).to(queue, may_repeat=False)
         self._sent(queue, record, put(block=False, dedup_id=record.id), holder)
+
+    def _holder(self, queue: Queue, record: Record) -> PeekedMessage | None:
+        """Return the message that holds a task's key.
+
+        A task that was cancelled while its row was being sent has left a message that never runs.
+        That message is deleted, so that it stands for no other task.
+        """
+        message = queue.find(key=ids.message_key(record.id))
+        other = Record.decode_if_task(message.body) if message else None
+        if message and other and self._claims.is_cancelled(other.id):
+            queue.cancel([message.id])
+            return None
+        return message
 
     def _sent(
         self, queue: Queue, record: Record, message_id: str, holder: PeekedMessage | None
@@ -83,10 +96,6 @@ class Sender:
 def _may_yield(record: Record) -> bool:
     """Whether a waiting task with the same key is kept in its place."""
     return ids.has_key(record.id) and not record.replaces
-
-
-def _holder(queue: Queue, record: Record) -> PeekedMessage | None:
-    return queue.find(key=ids.message_key(record.id))
 
 
 def _is_newer(message: PeekedMessage | None, record: Record) -> bool:

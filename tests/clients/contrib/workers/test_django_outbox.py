@@ -461,6 +461,49 @@ def test_an_unsent_task_is_cancelled_and_moved_even_while_a_worker_sends_it(run)
     """)
 
 
+def test_a_worker_that_was_cut_off_does_not_send_a_task_that_was_cancelled_meanwhile(run):
+    run("""
+        from coterie.clients.contrib.workers.waiting import WORKER
+
+        migrate()
+        put, puts = coterie.Queue.put, []
+
+        def put_after_the_window(self, body, dedup_id, **options):
+            puts.append(body)
+            if len(puts) == 1:
+                assert backend.send_leftovers(everything=True) == 1  # as another worker
+                assert result.cancel()
+                raise coterie.Unavailable("cut off")
+            return put(self, body, **options)
+
+        with without_callbacks(), atomic():
+            result = note.enqueue("cancelled")
+        backend.patience = WORKER
+        with mock.patch.object(coterie.Queue, "put", put_after_the_window):
+            backend.send_leftovers(everything=True)
+        assert sent() == []
+    """)
+
+
+@pytest.mark.parametrize("context", ["atomic", "contextlib.nullcontext"])
+def test_a_task_that_was_cancelled_while_it_was_sent_does_not_hold_its_key(run, context):
+    run(f"""
+        migrate()
+        put, keyed = coterie.Queue.put, note.using(key="k")
+
+        def cancel_then_put(*args, **options):
+            assert keyed.cancel()
+            return put(*args, **options)
+
+        with mock.patch.object(coterie.Queue, "put", cancel_then_put), atomic():
+            keyed.enqueue("cancelled")
+        with {context}():
+            keyed.enqueue("next")
+        call_command("coterie_worker", "--batch")
+        assert runs == ["next"]
+    """)
+
+
 def test_keys_hold_across_transactions_and_a_late_row_replaces_no_newer_task(run):
     run("""
         migrate()
@@ -502,4 +545,39 @@ def test_a_deploy_changes_schedules_once_the_old_workers_have_stopped(run):
         assert after_workers_of(new) == {**both, "default:changed": "3"}
         with pytest.raises(ValueError, match=r"SCHEDULES\\['late'\\].*hour"):
             release(late=25)
+    """)
+
+
+def test_an_open_list_finds_the_queue_of_a_removed_schedule(run):
+    run("""
+        from coterie.clients.contrib.django_tasks.schedules import Schedules
+        from coterie.clients.contrib.django_tasks.selection import Selection
+
+        entry = {"task": "__main__.note", "every": 3_600, "queue_name": "reports"}
+        Schedules("default", {"removed": entry}).apply(backend.site, "reports")
+        Schedules("second", {"other": {**entry, "queue_name": "mail"}}).apply(backend.site, "mail")
+        selection = Selection(backend, wanted=(), excluded=(), scheduled=())
+        selection.discover()
+        assert selection.names == ["default", "reports"]
+    """)
+
+
+def test_a_periodic_run_that_waits_again_can_be_moved_and_cancelled(run):
+    run("""
+        from coterie.clients.contrib.django_tasks import Snooze
+        from coterie.clients.contrib.django_tasks.schedules import Schedules
+
+        @api.tasks.task(takes_context=True)
+        def snooze(context):
+            queue.unschedule("default:often")
+            runs.append(context.task_result)
+            raise Snooze(3_600)
+
+        migrate()
+        entry = {"task": "__main__.snooze", "every": 0.1}
+        Schedules("default", {"often": entry}).apply(backend.site, "default")
+        while not runs:
+            call_command("coterie_worker", "--batch")
+        assert runs[0].reschedule(timezone.now() + timedelta(days=1)) and runs[0].cancel()
+        has_no_result(runs[0])
     """)
