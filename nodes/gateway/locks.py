@@ -8,7 +8,8 @@ not receive.
 from __future__ import annotations
 
 import hashlib
-import os
+import itertools
+import secrets
 from typing import Annotated
 
 import msgspec
@@ -25,6 +26,9 @@ TIMEOUT_S = 30.0
 TIMEOUT_MAX_S = 3600.0
 ONCE_S = 3600.0
 TOKEN_MAX = 2**63 - 1
+
+_REQUEST_NUMBERS = itertools.count(secrets.randbits(8 * REQUEST_ID_BYTES - 1))
+"""Starts at random, so that no two nodes give the same id. A random id each costs a system call."""
 
 NAME = name_parameter("name", "the name of the lock: the rest of the path, percent-decoded once")
 PREFIX = query("prefix", "only names that begin with this")
@@ -155,7 +159,7 @@ def _request_id(request: Request) -> bytes:
     """The body does not count, because a repeat may have a shorter timeout."""
     if key := request.idempotency_key():
         return hashlib.blake2b(key.encode(), digest_size=REQUEST_ID_BYTES).digest()
-    return os.urandom(REQUEST_ID_BYTES)
+    return next(_REQUEST_NUMBERS).to_bytes(REQUEST_ID_BYTES)
 
 
 def operation_number(text: str, what: str) -> int:

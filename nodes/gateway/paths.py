@@ -8,6 +8,7 @@ so a name means the same lock for every caller.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -20,6 +21,8 @@ _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
 _STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _DOTS = frozenset((".", ".."))
 PARAMETERS_MAX = 16
+NAMES_CACHED = 256
+"""Names recur: a release follows each acquire, and a queue gets many requests."""
 
 LOCK_VERBS = frozenset((
     "acquire", "lock", "trylock", "try", "take", "obtain", "claim", "hold", "wait", "shared",
@@ -41,6 +44,7 @@ class Target(msgspec.Struct, frozen=True):
     query: str = ""
 
 
+@lru_cache(maxsize=NAMES_CACHED)
 def name(raw: str) -> str:
     """Decode and validate a name. Raises `HttpError`."""
     decoded = decode(raw)
@@ -53,6 +57,7 @@ def name(raw: str) -> str:
     return decoded
 
 
+@lru_cache(maxsize=NAMES_CACHED)
 def nested_name(raw: str, verbs: frozenset[str], status: int) -> str:
     """Like `name`, for one that may have plain slashes. Raises `HttpError` with `status` if the
     path looks like a guessed route, such as /lock/report/acquire or /lock/report/."""
