@@ -217,7 +217,9 @@ def test_the_job_is_found_without_proc(terminal):
     until(lambda: not alive(worker), "init reaps the worker")
 
 
-def test_a_lost_lock_stays_closed_until_its_job_has_been_killed(cluster, name):
+def test_a_lost_lock_stays_closed_until_its_job_has_been_killed(cluster, name, monkeypatch):
+    # pytest would adopt the orphans of all later tests, and leave them as zombies.
+    monkeypatch.setattr(supervisor, "_become_subreaper", lambda: False)
     arguments = [name, "--endpoints", cluster.endpoints[0], "--", "true"]
     real = coterie.Client.lock
     with mock.patch.object(coterie.Client, "lock", autospec=True, side_effect=real) as lock:
