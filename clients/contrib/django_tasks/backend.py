@@ -52,17 +52,18 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
                 f"into OPTIONS, which takes {', '.join(options.NAMES)}"
             )
         try:
-            self.options: dict[str, Any] = options.checked(self.options, self.queues)
+            self.settings = options.checked(self.options, self.queues)
+            """With their defaults. Django's own `options` holds only those that were given."""
         except (TypeError, ValueError) as error:
             raise InvalidTaskBackend(f"the OPTIONS of TASKS[{alias!r}]: {error}") from None
-        self.supports_get_result = self.options["RESULT_TTL"] > 0
+        self.supports_get_result = self.settings["RESULT_TTL"] > 0
         self._names = QueueNames(self.queues)
         self._outbox = Outbox(alias, Sending(self._send_row, self._send, self._move))
 
     @property
     def site(self) -> Site:
         """Looked up for each use, because `@task` makes the backend at import."""
-        return site_at(self.options["URL"])
+        return site_at(self.settings["URL"])
 
     @property
     def results(self) -> Cache:
@@ -70,15 +71,15 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
 
     @property
     def store(self) -> Store:
-        return Store(self.results, self.options["RESULT_TTL"])
+        return Store(self.results, self.settings["RESULT_TTL"])
 
     @property
     def _claims(self) -> Claims:
-        return Claims(self.site.cache("tasks.starts"), self.options["RESULT_TTL"])
+        return Claims(self.site.cache("tasks.starts"), self.settings["RESULT_TTL"])
 
     @property
     def _finder(self) -> Finder:
-        ttl_s = self.options["RESULT_TTL"]
+        ttl_s = self.settings["RESULT_TTL"]
         return Finder(self.site, self._names, self._outbox, self._claims, self.store, ttl_s)
 
     def validate_task(self, task: Task) -> None:

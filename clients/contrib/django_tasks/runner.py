@@ -93,7 +93,7 @@ class Runner:
         backend = self._worker.backend
         names = [name for name in self._selection.names if name not in self._sources]
         for name in names:
-            limits = limits_of(backend.options, name)
+            limits = limits_of(backend.settings, name)
             self._sources[name] = Source(backend.site, name, COPIES, **limits)
             yield self._sources[name]
         if names:

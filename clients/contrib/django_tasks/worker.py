@@ -122,7 +122,7 @@ class Worker:
 
     def _option(self, task: Any, name: str) -> float:
         own = getattr(task, name, None)
-        return float(self.backend.options[name.upper()] if own is None else own)
+        return float(self.backend.settings[name.upper()] if own is None else own)
 
     def _attempt(self, job: Job, record: Record, thread: TaskThread, retries: float) -> None:
         """Run the task and settle its job."""
@@ -147,7 +147,7 @@ class Worker:
             job.ack()
 
     def _retry(self, job: Job, record: Record, error: BaseException) -> None:
-        first_s = self.backend.options["RETRY_DELAY"]
+        first_s = self.backend.settings["RETRY_DELAY"]
         doubled_s = first_s * 2 ** min(record.failures - 1, 30)
         delay_s = with_jitter(max(first_s, min(doubled_s, RETRY_DELAY_MAX_S)), job.message.token)
         text = "Task %s (%s) runs again in %.1f s"

@@ -57,7 +57,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         try:
             wanted = _names(options["queue"]) + _names(options["queue_name"])
             excluded = _names(options["exclude_queues"])
-            schedules = Schedules(backend, found.options["SCHEDULES"])
+            schedules = Schedules(backend, found.settings["SCHEDULES"])
             selection = Selection(found, wanted, excluded, schedules.queue_names)
             with _logging(self.stderr, options["verbosity"]), _waiting_out_outages():
                 self._work(found, selection, schedules, batch, options)
