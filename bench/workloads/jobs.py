@@ -123,7 +123,7 @@ def jobs(long: int, short: int, groups: int, samples: int, durability: str, as_j
         cluster.client(name="bench", timeout=WAIT_S) as client,
     ):
         found = measure(client, short, long, groups, samples)
-    report(found, describe(found), as_json)
+    report({"durability": durability, **msgspec.structs.asdict(found)}, describe(found), as_json)
 
 
 def describe(found: Jobs) -> str:
