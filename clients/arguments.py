@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from ..protocols.lock.plugin import is_valid_name
+from ..protocols.checking import is_valid_name
 from .config import parsing
 from .errors import BadName, CoterieError
 

@@ -22,12 +22,12 @@ from coterie.protocols.common.transitions import Transition
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi.cacher import states as holder_states
 from coterie.protocols.mesi.home import states as home_states
-from coterie.protocols.plugin import CONTROL, Command, Message
+from coterie.protocols.plugin import CONTROL, NO_DEDUP, Command, Message
 from coterie.protocols.plugin_hosting import states as plugin_states
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.replica import Replica
 from coterie.protocols.session.messages import EndSession, OpenSession
 
 DOCS = Path(__file__).resolve().parent

@@ -11,12 +11,13 @@ from typing import Any
 
 from ..clients.queues.calendar import next_match
 from ..protocols.allowances import Allowances
+from ..protocols.discovery import discover
 from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
 from ..protocols.plugin_hosting.declared import guard_declarations
 from ..protocols.queue.plugin import QueuePlugin
 from ..protocols.records import Configuration
-from ..protocols.registry import builtin, discover
+from ..protocols.registry import builtin
 from .config.configuration import NodeConfiguration
 from .fingerprint import fingerprint
 

@@ -25,8 +25,8 @@ from .plugin import (
     Replicated,
     Request,
     Result,
+    leader_command,
 )
-from .replica.replica import leader_command
 
 RETRY_S = 0.1
 """Delay before a rejected internal command is proposed again."""

@@ -1,4 +1,4 @@
-"""Discovers and validates plugins.
+"""Validates a node's plugins, and creates the built-in ones.
 
 Names, their 4-byte codes and message types must be unique, and a message's tag must be its position
 in `messages`, so that every frame decodes unambiguously.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import Any, Protocol, TypeAlias
+from typing import Any
 
 from .allowances import Allowances
 from .coordination.plugin import CoordinationPlugin
@@ -18,30 +18,17 @@ from .mesi.cacher.eviction import Eviction
 from .mesi.plugin import MesiPlugin
 from .placement.plugin import PlacementPlugin
 from .plugin import (
-    Cancel,
-    Cancelled,
-    Failure,
     GroupId,
-    Internal,
     Message,
     Migration,
-    Notification,
-    Operation,
     Plugin,
-    Query,
-    Result,
     StateMachine,
 )
 from .queue.plugin import MEMORY_BYTES, QueuePlugin
 from .session.plugin import SessionPlugin
 from .topic.plugin import TopicPlugin
 from .users.plugin import UsersPlugin
-
-ENTRY_POINT_GROUP = "coterie.protocols"
-"""The entry point group under which a distribution offers plugin classes."""
-
-MessageTypes: TypeAlias = dict[str, tuple[type[Message], ...]]
-"""Message types by role: the fields of the frame codec's own `MessageTypes`."""
+from .wire import MessageTypes, message_types
 
 PLACEMENTS = ("control", "partitioned")
 
@@ -52,7 +39,6 @@ METHODS = (
 """What the engine calls on every plugin."""
 
 _NAME = re.compile(r"[a-z0-9_-]{1,32}")
-_ROLES = (Operation, Query, Internal, Result, Notification)
 
 
 class BadPlugin(ValueError):
@@ -63,46 +49,9 @@ class BadPlugin(ValueError):
         self.plugin = plugin
 
 
-class BrokenDistribution(ImportError):
-    """An installed distribution offers a plugin that cannot be loaded."""
-
-    def __init__(self, distribution: str, plugin: str, reason: str) -> None:
-        super().__init__(
-            f"the distribution {distribution!r} offers the protocol {plugin!r}, which cannot be "
-            f"loaded ({reason}); repair or uninstall {distribution!r}"
-        )
-        self.distribution = distribution
-        self.plugin = plugin
-
-
-class EntryPoint(Protocol):
-    """What is used of `importlib.metadata.EntryPoint`."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def dist(self) -> Any: ...
-    def load(self) -> Any: ...
-
-
 def code(name: str) -> bytes:
     """The address of a plugin in frames: the first 4 bytes of blake2b(name)."""
     return blake2b(name.encode()).digest()[:4]
-
-
-def message_types(messages: Sequence[type[Message]]) -> MessageTypes:
-    """Message types by role, including those all plugins share: `peer` messages, `requests`,
-    `responses` and `notifications`. `Internal` types appear only in the log."""
-
-    def of(*roles: type[Message]) -> tuple[type[Message], ...]:
-        return tuple(message for message in messages if issubclass(message, roles))
-
-    return {
-        "peer": tuple(message for message in messages if not issubclass(message, _ROLES)),
-        "requests": (*of(Operation, Query), Cancel),
-        "responses": (*of(Result), Cancelled, Failure),
-        "notifications": of(Notification),
-    }
 
 
 class Registry:
@@ -180,24 +129,6 @@ def builtin(
         UsersPlugin(),
         TopicPlugin(allowances.topic_relay),
     ]
-
-
-def discover(entry_points: Iterable[EntryPoint]) -> list[Plugin]:
-    """New plugins of the installed distributions, in order of name. The caller passes
-    `importlib.metadata.entry_points(group=ENTRY_POINT_GROUP)`. Raises `BrokenDistribution`."""
-    found: list[Plugin] = []
-    for entry_point in sorted(entry_points, key=lambda entry_point: entry_point.name):
-        distribution = getattr(entry_point.dist, "name", None) or "unknown"
-        try:
-            plugin: Plugin = entry_point.load()()
-            name = plugin.name
-        except Exception as error:  # third-party code may raise anything
-            raise BrokenDistribution(distribution, entry_point.name, repr(error)) from error
-        if name != entry_point.name:
-            reason = f"its class is named {name!r}"
-            raise BrokenDistribution(distribution, entry_point.name, reason)
-        found.append(plugin)
-    return found
 
 
 def _checked_name(plugin: Plugin) -> str:

@@ -12,7 +12,6 @@ import json
 from functools import partial
 
 from ...protocols.mesi import messages as mesi
-from ...protocols.mesi.memory import VOLATILE_BYTES
 from ..core.cache.plugin import PLUGIN
 from ..core.cache.reads import ReadRequest
 from ..errors import expect
@@ -35,7 +34,8 @@ async def default_size(channel: Channel, least: int) -> int | None:
     if await channel.run(partial(_has_store, channel.driver)):
         return None
     limit = status["memory"]["limit_bytes"] or status["memory"]["default_limit_bytes"]
-    return max(least, min(VOLATILE_BYTES, limit // MEMORY_DIVISOR or VOLATILE_BYTES))
+    most = mesi.VOLATILE_BYTES
+    return max(least, min(most, limit // MEMORY_DIVISOR or most))
 
 
 async def _has_store(driver: Driver) -> bool:

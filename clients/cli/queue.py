@@ -274,7 +274,7 @@ def configure(
 
     These values outrank those that programs pass, until you --reset them.
     """
-    from ...protocols.queue.admission import COUNT_MAX
+    from ...protocols.queue.bounds import COUNT_MAX
 
     source, default = click.get_current_context().get_parameter_source, ParameterSource.DEFAULT
     given = {key: value for key, value in options.items() if source(key) is not default}

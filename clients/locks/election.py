@@ -7,13 +7,13 @@ from types import TracebackType
 from typing import NamedTuple
 
 from ...protocols.coordination.messages import (
+    VALUE_BYTES_MAX,
     Campaign,
     Elected,
     ElectionState,
     InspectElection,
     Resign,
 )
-from ...protocols.coordination.plugin import VALUE_BYTES_MAX
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
 from ..arguments import Duration, check_name, timeout_limit

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Literal
 
 from ...bus.signals import reraise_if_from_signal
-from ...protocols.queue.admission import VISIBILITY_MAX_US
+from ...protocols.queue.bounds import VISIBILITY_MAX_US
 from ...protocols.queue.messages import (
     ACK,
     CAUSE_BYTES_MAX,

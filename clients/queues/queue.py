@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ...protocols.errors import NOT_REMEMBERED, Code
 from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
-from ...protocols.queue.admission import NAME_MAX
+from ...protocols.queue.bounds import NAME_MAX
 from ...protocols.queue.messages import (
     CHANGED_MAX,
     CancelMessages,

@@ -11,9 +11,8 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any, Literal, TypedDict
 
-from ...protocols.queue.admission import COUNT_MAX
+from ...protocols.queue.bounds import COUNT_MAX, is_valid_rate
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Declaration, Row, SomeSettings
-from ...protocols.queue.state.pace import is_valid_rate
 from ..arguments import (
     Duration,
     check_integer,

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec.structs import replace
 
-from ...protocols.queue.admission import EVERY_MIN_US, SCHEDULE_BODY_BYTES_MAX
+from ...protocols.queue.bounds import EVERY_MIN_US, SCHEDULE_BODY_BYTES_MAX
 from ...protocols.queue.messages import Row, ScheduleRow
 from ..arguments import Duration, check_name, check_seconds
 from ..codecs import Loads

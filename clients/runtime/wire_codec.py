@@ -10,7 +10,9 @@ import functools
 from collections.abc import Sequence
 
 from ...bus.codec import Codec, MessageTypes
+from ...protocols.discovery import ENTRY_POINT_GROUP, discover
 from ...protocols.plugin import Message, Plugin
+from ...protocols.wire import BUILTIN_MESSAGES, message_types
 from ..errors import CoterieError
 
 
@@ -25,18 +27,13 @@ def _shared(plugins: tuple[tuple[str, Sequence[type[Message]]], ...]) -> Codec:
 
 
 def _build(plugins: dict[str, Sequence[type[Message]]]) -> Codec:
-    # Imported late because the registry loads the state machines.
-    from ...protocols.registry import builtin, message_types
-
-    messages = {plugin.name: plugin.messages for plugin in builtin()} | plugins
+    messages = BUILTIN_MESSAGES | plugins
     return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
 
 
 def installed(name: str) -> Plugin:
     """Load a third-party plugin. Raises `CoterieError` or `BrokenDistribution`."""
     from importlib.metadata import entry_points
-
-    from ...protocols.registry import ENTRY_POINT_GROUP, discover
 
     if found := discover(entry_points(group=ENTRY_POINT_GROUP, name=name)):
         return found[0]

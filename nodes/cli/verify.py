@@ -15,8 +15,9 @@ import click
 
 from ...clients.cli.common import standard_input
 from ...clients.cli.values import ShellPath
+from ...protocols.discovery import BrokenDistribution
 from ...protocols.records import GroupState
-from ...protocols.registry import BadPlugin, BrokenDistribution
+from ...protocols.registry import BadPlugin
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from .. import identity
 from ..admin.status import aligned

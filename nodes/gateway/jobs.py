@@ -11,7 +11,7 @@ import msgspec
 from ...clients.queues.keyed import KeyedQueue
 from ...clients.queues.queue import AsyncQueue
 from ...clients.queues.schedules import Schedule, describe_schedule
-from ...protocols.queue.admission import EVERY_MIN_US
+from ...protocols.queue.bounds import EVERY_MIN_US
 from ...protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
 from .batches import text_or_binary
 from .cluster import Cluster

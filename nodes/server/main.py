@@ -10,7 +10,8 @@ import signal
 import uvloop
 
 from ...bus.connections.loop_socket import BindFailed
-from ...protocols.registry import BadPlugin, BrokenDistribution
+from ...protocols.discovery import BrokenDistribution
+from ...protocols.registry import BadPlugin
 from ...protocols.replica.migrations import UnsupportedVersion
 from .. import hangups
 from ..config.configuration import NodeConfiguration

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ...protocols.plugin import CONTROL
+from ...protocols.plugin import CONTROL, leader_command
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
-from ...protocols.replica.replica import Replica, Replicas, leader_command
+from ...protocols.replica.replica import Replica, Replicas
 from ...protocols.replica.restoring import restore
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from ..config.configuration import Peer

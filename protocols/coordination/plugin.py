@@ -16,6 +16,7 @@ from ..plugin import CONTROL, Failure, GroupId, Message, Request
 from . import memory
 from .messages import (
     MESSAGES,
+    VALUE_BYTES_MAX,
     AcquirePermit,
     BreakBarrier,
     Campaign,
@@ -47,7 +48,6 @@ COUNT_MAX = 1_000
 
 PARTIES_MAX = 1_000
 TOKEN_MAX = 2**63 - 1
-VALUE_BYTES_MAX = 64 * 1024
 
 STEPS_MAX = 8
 """`ResumeWaking` commands per entry; each wakes up to 1,000 waits."""

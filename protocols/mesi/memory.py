@@ -6,10 +6,8 @@ from collections.abc import Callable
 
 from ..allowances import Allowance
 from ..limits.catalog import allowance_of, reserve_of
+from .messages import VOLATILE_BYTES
 from .state.machine import CacheMachine
-
-VOLATILE_BYTES = 256 << 20
-"""The bound on volatile caches if the node has no limit."""
 
 BATCH_BYTES = 64 << 10
 """Evict up to this much more than needed, because choosing a victim scans the caches."""

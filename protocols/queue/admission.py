@@ -8,6 +8,22 @@ from typing import Any
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..plugin import Failure
+from .bounds import (
+    BODY_BYTES_MAX,
+    CONSUMER_MAX,
+    COUNT_MAX,
+    CREDITS_MAX,
+    EVERY_MIN_US,
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
+    LATER_MAX_US,
+    NAME_MAX,
+    ROWS_MAX,
+    SCHEDULE_BODY_BYTES_MAX,
+    VISIBILITY_MAX_US,
+    VISIBILITY_MIN_US,
+    is_valid_rate,
+)
 from .messages import (
     BLOCK,
     DRAINED,
@@ -51,29 +67,7 @@ from .messages import (
 )
 from .quotas import Weight
 from .settings import NAMES, values_of, with_values
-from .state.pace import is_valid_rate
 from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
-
-ROWS_MAX = 10_000
-BODY_BYTES_MAX = 1 << 20
-HEADERS_MAX, HEADER_BYTES_MAX = 64, 16 * 1024
-NAME_MAX = 255
-"""Characters of a group, a key or a `dedup_id`."""
-
-SCHEDULE_BODY_BYTES_MAX = 64 * 1024
-"""A schedule stays in memory."""
-
-EVERY_MIN_US = 100_000
-
-HOUR_US = 3_600_000_000
-VISIBILITY_MIN_US, VISIBILITY_MAX_US = 1_000, 12 * HOUR_US
-LATER_MAX_US = 366 * 24 * HOUR_US
-"""The longest delay, ttl or deduplication window."""
-
-COUNT_MAX = 1 << 40
-CONSUMER_MAX = (1 << 63) - 1
-CREDITS_MAX = 1_000
-"""Consumers in one `UpdateCredit`."""
 
 _NO_ROWS = Failure(Code.MALFORMED, f"put 1 to {ROWS_MAX} messages at once")
 _BODY = Failure(Code.TOO_LARGE, f"a body has at most {BODY_BYTES_MAX} bytes")

@@ -20,6 +20,7 @@ from ..hooks import MachineHooks, has_hook, hook
 from ..migration import rules
 from ..plugin import (
     CONTROL,
+    NO_DEDUP,
     Cancel,
     Cancelled,
     ClientId,
@@ -62,9 +63,6 @@ DIGEST_OPERATIONS = 100_000
 RELEASE_STEP = 4_000
 """Records freed per step when a replica is discarded."""
 
-NO_DEDUP = -1
-"""The sequence number of an idempotent operation, which skips deduplication."""
-
 SESSIONS = "session"
 """The session plugin. Only it may act for a principal that has no session."""
 
@@ -78,20 +76,6 @@ DROPPED = Failure(Code.UNSUPPORTED, "the plugin was removed, with the effect of 
 _CANCELLED = Failure(Code.CANCELLED, "the operation was cancelled")
 
 Reply: TypeAlias = list[Result]
-
-
-def leader_command(plugin: str, operations: Sequence[Operation | Internal]) -> Command:
-    """A command of the leader itself. It has no client, no deadline and no deduplication."""
-    sequences = [NO_DEDUP] * len(operations)
-    return Command(
-        plugin,
-        client=0,
-        session=0,
-        done_below=0,
-        not_after_us=0,
-        sequences=sequences,
-        operations=operations,
-    )
 
 
 class Replica:

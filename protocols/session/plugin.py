@@ -22,6 +22,7 @@ from ..placement.machine import PlacementTable
 from ..plugin import (
     CONTROL,
     FOREVER,
+    NO_DEDUP,
     ClientId,
     Failure,
     GroupId,
@@ -31,7 +32,6 @@ from ..plugin import (
     Request,
     Result,
 )
-from ..replica.replica import NO_DEDUP
 from ..versions import Versions
 from .batching import KeepaliveBatch
 from .machine import SESSIONS_MAX, TABLE_FULL, SessionTable

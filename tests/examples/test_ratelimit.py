@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.discovery import discover
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Cancel, Cancelled, Failure
-from coterie.protocols.registry import Registry, builtin, discover
+from coterie.protocols.registry import Registry, builtin
 
 from support.control_group import ControlGroup, DirectPort
 from support.examples import EXAMPLES, imported

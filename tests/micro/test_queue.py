@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from coterie.protocols.plugin import Command, Internal, Operation, Result
+from coterie.protocols.plugin import NO_DEDUP, Command, Internal, Operation, Result
 from coterie.protocols.queue import admission
 from coterie.protocols.queue.messages import (
     ACK,
@@ -27,7 +27,7 @@ from coterie.protocols.queue.state.records import MESSAGE_BYTES
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.replica import Replica
 
 from support.queue_partition import SECOND
 

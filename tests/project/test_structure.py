@@ -274,6 +274,16 @@ def test_a_client_loads_no_node(name: str) -> None:
     assert heavy(loaded_after(f"import coterie; coterie.{name}")) == []
 
 
+def test_a_client_and_its_codec_load_no_state_machine() -> None:
+    code = (
+        "import coterie; coterie.Client, coterie.AsyncClient\n"
+        "from coterie.clients.runtime.wire_codec import codec_for; codec_for([])\n"
+        "from coterie.protocols.plugin import StateMachine\n"
+        "assert StateMachine.__subclasses__() == [], StateMachine.__subclasses__()"
+    )
+    assert "coterie.protocols.replica" not in loaded_after(code)
+
+
 def test_the_lock_command_loads_no_node() -> None:
     code = (
         "from coterie.__main__ import main\n"

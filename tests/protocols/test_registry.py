@@ -11,6 +11,7 @@ import pytest
 from coterie.bus.codec import Codec, MessageTypes
 from coterie.bus.frame import plugin_code
 from coterie.protocols import registry as registry_module
+from coterie.protocols.discovery import BrokenDistribution, discover
 from coterie.protocols.lock.messages import MESSAGES, Acquire, GrantNotification, ResumeGranting
 from coterie.protocols.plugin import (
     Cancel,
@@ -20,15 +21,9 @@ from coterie.protocols.plugin import (
     Operation,
     Replicated,
 )
-from coterie.protocols.registry import (
-    BadPlugin,
-    BrokenDistribution,
-    Registry,
-    builtin,
-    code,
-    discover,
-)
+from coterie.protocols.registry import BadPlugin, Registry, builtin, code
 from coterie.protocols.replica.commands import CommandCodec
+from coterie.protocols.wire import BUILTIN_MESSAGES
 
 
 class Ping(Message, frozen=True, tag=0):
@@ -53,6 +48,10 @@ class Example(Replicated):
 
 def plugin(**attributes: Any) -> Any:
     return type("Changed", (Example,), attributes)()
+
+
+def test_a_client_knows_the_messages_of_each_builtin_plugin() -> None:
+    assert Registry(builtin()).messages() == BUILTIN_MESSAGES
 
 
 def test_builtin_and_third_party_plugins_are_registered_together() -> None:

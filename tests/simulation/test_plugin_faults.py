@@ -13,10 +13,9 @@ from coterie.nodes.server import turn
 from coterie.protocols.checking import BAD_NAME, ValidatingPlugin, refuse_name
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.placement.messages import ReadState
-from coterie.protocols.plugin import Failure, Replicated, Request
+from coterie.protocols.plugin import Failure, Replicated, Request, leader_command
 from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.session.messages import KeepAliveRequest, OpenSession
 
 from support.one_partition import SECOND, OnePartition

@@ -9,11 +9,18 @@ from coterie.protocols.allowances import NO_LIMIT, Allowance, Allowances
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.memory import DELAY_S, SMALL_USERS, MemoryUse
 from coterie.protocols.placement.sizes import sizes_of
-from coterie.protocols.plugin import Failure, Internal, Operation, Replicated, Result, StateMachine
+from coterie.protocols.plugin import (
+    Failure,
+    Internal,
+    Operation,
+    Replicated,
+    Result,
+    StateMachine,
+    leader_command,
+)
 from coterie.protocols.plugin_hosting import node_plugins, state_size
 from coterie.protocols.plugin_hosting.state_size import StateSize
 from coterie.protocols.raft.snapshotting.rewriting import Rewriter
-from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.traits import declare
 
 from support.simulated_fleet import Fleet

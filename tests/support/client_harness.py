@@ -24,11 +24,11 @@ from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.lock.messages import Acquire, Release
-from coterie.protocols.plugin import CONTROL, Command, Failure, Query
+from coterie.protocols.plugin import CONTROL, NO_DEDUP, Command, Failure, Query
 from coterie.protocols.records import COMMANDS, Entry, Member
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.replica import Replica
 from coterie.protocols.session.messages import (
     GONE,
     GRANTED,

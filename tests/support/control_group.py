@@ -10,6 +10,7 @@ from typing import Any
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import (
     CONTROL,
+    NO_DEDUP,
     Command,
     Failure,
     Internal,
@@ -24,7 +25,7 @@ from coterie.protocols.plugin import (
 from coterie.protocols.records import COMMANDS, NOOP, Entry, Member
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.replica import Replica
 from coterie.protocols.session.messages import OpenSession, SessionOpened
 
 from support.fake_port import FakePort

@@ -13,10 +13,11 @@ from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure, Notification, Query, Result
-from coterie.protocols.registry import Registry, builtin, message_types
+from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
 from coterie.protocols.replica.replica import Replica
 from coterie.protocols.session.messages import KeepAliveResponse, Located
+from coterie.protocols.wire import message_types
 
 from support.client_harness import CLUSTER, ENDPOINTS, Cluster, CoreClient
 

@@ -26,13 +26,13 @@ from coterie.clients.core.queues.records import (
 )
 from coterie.protocols import versions
 from coterie.protocols.placement.ring import partition_of
-from coterie.protocols.plugin import Command, Query, Replicated
+from coterie.protocols.plugin import NO_DEDUP, Command, Query, Replicated
 from coterie.protocols.queue import messages as queue
 from coterie.protocols.queue.state.table import NO_QUEUE, QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.replica import Replica
 
 from support.client_harness import CLUSTER, ENDPOINTS, CoreClient
 from support.partition_harness import PartitionedCluster

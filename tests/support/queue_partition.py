@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.protocols.plugin import Command, Internal, Moment, Operation, Query
+from coterie.protocols.plugin import NO_DEDUP, Command, Internal, Moment, Operation, Query
 from coterie.protocols.queue.messages import (
     ACK,
     BEGIN,
@@ -37,7 +37,6 @@ from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.records import Record, SealedRow
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.replica.commands import CommandCodec
-from coterie.protocols.replica.replica import NO_DEDUP
 
 SECOND = 1_000_000
 VERBS = {

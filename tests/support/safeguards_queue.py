@@ -8,7 +8,7 @@ from coterie.clients.core.queues import automatic
 from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Command, Failure, Moment, Request
+from coterie.protocols.plugin import NO_DEDUP, Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin
 from coterie.protocols.queue.messages import DONE
 from coterie.protocols.queue.quotas import Quotas
@@ -16,7 +16,6 @@ from coterie.protocols.queue.state import snapshot
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.replica.body_files import BodyFile
-from coterie.protocols.replica.replica import NO_DEDUP
 
 from support.safeguard_registry import Patch, safeguard
 

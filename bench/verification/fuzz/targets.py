@@ -21,7 +21,7 @@ from ....nodes.storage import wal
 from ....nodes.storage.replay import Replay
 from ....nodes.storage.wal_reader import recover
 from ....protocols.lock.messages import Acquire
-from ....protocols.plugin import CONTROL, Command, Operation, Request
+from ....protocols.plugin import CONTROL, NO_DEDUP, Command, Operation, Request
 from ....protocols.raft.plugin import Raft
 from ....protocols.raft.settings import Settings
 from ....protocols.records import (
@@ -39,7 +39,7 @@ from ....protocols.records import (
 )
 from ....protocols.registry import Registry, builtin
 from ....protocols.replica.commands import CommandCodec
-from ....protocols.replica.replica import NO_DEDUP, Replica
+from ....protocols.replica.replica import Replica
 from ....protocols.replica.restoring import restore
 from ....protocols.replica.snapshot import DamagedSnapshot
 from ....protocols.session.messages import OpenSession

@@ -20,7 +20,7 @@ import secrets
 import threading
 from collections.abc import Callable
 
-from ....protocols.queue.admission import BODY_BYTES_MAX, LATER_MAX_US
+from ....protocols.queue.bounds import BODY_BYTES_MAX, LATER_MAX_US
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
 from ...queues.queue import Queue

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from kombu.utils import json
 
 from ....bus.timers import monotonic
-from ....protocols.queue.admission import BODY_BYTES_MAX
+from ....protocols.queue.bounds import BODY_BYTES_MAX
 from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge
 from ...queues.queue import PEEK_MAX, Queue
 from ..large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues

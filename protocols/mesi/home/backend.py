@@ -10,8 +10,17 @@ import msgspec
 
 from ...checking import select
 from ...errors import STORE_FAULT, Code
-from ...plugin import Command, Failure, GroupId, IdempotencyKey, Internal, Port, Request, Result
-from ...replica.replica import leader_command
+from ...plugin import (
+    Command,
+    Failure,
+    GroupId,
+    IdempotencyKey,
+    Internal,
+    Port,
+    Request,
+    Result,
+    leader_command,
+)
 from ..messages import Cleared, Incremented, ListKeys, Name, Set, Taken, WriteBack, Written
 from ..state.machine import CacheMachine
 from ..state.table import Row

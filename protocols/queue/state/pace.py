@@ -7,18 +7,11 @@ so no span of the period's length ever has more leases than the setting allows.
 
 from __future__ import annotations
 
-import re
+from ..bounds import RATE
 
 SLACK_US = 25_000
 
 UNITS_US = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000_000}
-
-_RATE = re.compile(r"([1-9][0-9]{0,8})/([1-9][0-9]{0,4})?([smhd])")
-
-
-def is_valid_rate(rate: str) -> bool:
-    """Whether it reads like "20/s" or "100/15m"."""
-    return _RATE.fullmatch(rate) is not None
 
 
 class Pace:
@@ -27,7 +20,7 @@ class Pace:
     __slots__ = ("_interval_ns", "next_ns", "rate")
 
     def __init__(self, rate: str) -> None:
-        parts = _RATE.fullmatch(rate)
+        parts = RATE.fullmatch(rate)
         assert parts is not None, rate
         period_us = int(parts[2] or 1) * UNITS_US[parts[3]]
         self.rate = rate

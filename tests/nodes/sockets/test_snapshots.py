@@ -21,7 +21,7 @@ from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.probe import NodeProbe, find_leader
 from coterie.nodes.demo.command import LockRun
 from coterie.nodes.storage.verify import verify_log, verify_snapshot
-from coterie.protocols.coordination.plugin import VALUE_BYTES_MAX
+from coterie.protocols.coordination.messages import VALUE_BYTES_MAX
 from coterie.protocols.session.messages import ListSessions, SessionList
 
 from support.clusters import new_cluster

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import Failure, leader_command
 from coterie.protocols.queue.delivery.dispatcher import DISPATCH_MAX
 from coterie.protocols.queue.messages import (
     BEGIN,
@@ -19,7 +19,6 @@ from coterie.protocols.queue.messages import (
     Take,
     Taken,
 )
-from coterie.protocols.replica.replica import leader_command
 
 from support.queue_leader import Harness, come, put, update_credit
 

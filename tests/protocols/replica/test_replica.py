@@ -23,6 +23,7 @@ from coterie.protocols.lock.messages import (
     Released,
 )
 from coterie.protocols.plugin import (
+    NO_DEDUP,
     Cancel,
     Cancelled,
     Command,
@@ -33,7 +34,7 @@ from coterie.protocols.plugin import (
     Result,
 )
 from coterie.protocols.replica import replica as replica_module
-from coterie.protocols.replica.replica import NO_DEDUP, NOT_AFTER_MAX_US
+from coterie.protocols.replica.replica import NOT_AFTER_MAX_US
 
 from support.control_group import ControlGroup, code
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from .....protocols.queue.admission import LATER_MAX_US
+from .....protocols.queue.bounds import LATER_MAX_US
 
 T = TypeVar("T")
 

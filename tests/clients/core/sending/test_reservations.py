@@ -13,11 +13,12 @@ from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Set, Written
 from coterie.protocols.plugin import Failure, Operation, Query
 from coterie.protocols.records import CLUSTER_VERSION
-from coterie.protocols.registry import builtin, message_types
+from coterie.protocols.registry import builtin
 from coterie.protocols.session.messages import ReserveRoom, RoomReserved
 from coterie.protocols.session.reservations import Reservations
 from coterie.protocols.traits import declare
 from coterie.protocols.versions import CLUSTER as CLUSTER_NAME
+from coterie.protocols.wire import message_types
 
 from support.client_harness import CLUSTER, ENDPOINTS
 from support.partition_harness import PartitionedCluster, PingedTally, TallyClient
