@@ -161,15 +161,25 @@ def _holds_any(info: Any, above: tuple[type[Any], ...]) -> bool:
     return any(_holds_any(part, above) for part in inside)
 
 
+_Decoder: TypeAlias = tuple[str, Kind, Callable[[memoryview], Envelope]]
+
+
 class Codec:
     """Encodes and decodes the frames of a set of plugins. Holds no state between calls."""
 
-    def __init__(self, types_by_plugin: Mapping[str, MessageTypes]) -> None:
-        """Raises TypeError for an unsupported type, ValueError if two plugin codes collide."""
+    def __init__(
+        self, types_by_plugin: Mapping[str, MessageTypes], lazy: Collection[str] = ()
+    ) -> None:
+        """Raises TypeError for an unsupported type, ValueError if two plugin codes collide.
+
+        For the plugins in `lazy`, each decoder is built and checked at its first frame.
+        """
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=_plain).encode
         self._codes: dict[str, bytes] = {}
         self._names: dict[bytes, str] = {}
-        self._decoders: dict[bytes, tuple[str, Kind, Callable[[memoryview], Envelope]]] = {}
+        self._decoders: dict[bytes, _Decoder] = {}
+        self._shapes: dict[bytes, tuple[str, Kind, Any, Sequence[Any]]] = {}
+        """What `_build` needs. Both are keyed by what precedes the cluster id in a frame."""
         requests = [kind for types in types_by_plugin.values() for kind in types.requests]
         self.versioned = frozenset(kind for kind in requests if hasattr(kind, "__since__"))
         """The request types that depend on the version in force (`protocols.versions.since`)."""
@@ -186,14 +196,23 @@ class Codec:
             self._add(name, code, Kind.REQUEST, RequestFrame, types.requests)
             self._add(name, code, Kind.RESPONSE, ResponseFrame, types.responses)
             self._add(name, code, Kind.NOTIFICATION, NotificationFrame, types.notifications)
+        for key, (name, *_) in self._shapes.items():
+            if name not in lazy:
+                self._build(key)
 
     def _add(self, name: str, code: bytes, kind: Kind, envelope: Any, types: Sequence[Any]) -> None:
+        if types:
+            self._shapes[pack(kind, code, 0)[:8]] = (name, kind, envelope, types)
+
+    def _build(self, key: bytes) -> _Decoder | None:
+        if key not in self._shapes:
+            return None
+        name, kind, envelope, types = self._shapes[key]
         for message in types:
             _check_type(name, message)
-        if types:
-            decoder = msgspec.msgpack.Decoder(envelope[Union[tuple(types)]])  # noqa: UP007
-            # the key is what precedes the cluster id in a frame
-            self._decoders[pack(kind, code, 0)[:8]] = (name, kind, decoder.decode)
+        decoder = msgspec.msgpack.Decoder(envelope[Union[tuple(types)]])  # noqa: UP007
+        found = self._decoders[key] = (name, kind, decoder.decode)
+        return found
 
     def size_of(self, message: Any) -> int:
         """The length of one encoded message."""
@@ -320,7 +339,7 @@ class Codec:
         `kinds` are the accepted frame kinds. The cluster ids must match, except that
         `first_contact` allows either to be 0.
         """
-        found = self._decoders.get(frame[:8])
+        found = self._decoders.get(frame[:8]) or self._build(frame[:8])
         if found is None or len(frame) < HEADER_BYTES:
             raise self._refusal(frame)
         plugin, kind, decode = found

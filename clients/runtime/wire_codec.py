@@ -28,7 +28,9 @@ def _shared(plugins: tuple[tuple[str, Sequence[type[Message]]], ...]) -> Codec:
 
 def _build(plugins: dict[str, Sequence[type[Message]]]) -> Codec:
     messages = BUILTIN_MESSAGES | plugins
-    return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
+    by_plugin = {name: MessageTypes(**message_types(types)) for name, types in messages.items()}
+    # Building all decoders would take a fifth of a client's start, and it needs only a few.
+    return Codec(by_plugin, lazy=BUILTIN_MESSAGES)
 
 
 def installed(name: str) -> Plugin:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie.bus.codec import Codec, MessageTypes
-from coterie.bus.frame import plugin_code
+from coterie.bus.frame import Kind, plugin_code
 from coterie.protocols import registry as registry_module
 from coterie.protocols.discovery import BrokenDistribution, discover
 from coterie.protocols.lock.messages import MESSAGES, Acquire, GrantNotification, ResumeGranting
@@ -173,3 +173,12 @@ def test_a_broken_distribution_is_named(name: str, value: str, reason: str) -> N
         discover([point])
     assert (caught.value.distribution, caught.value.plugin) == ("some-distribution", name)
     assert "repair or uninstall 'some-distribution'" in str(caught.value)
+
+
+def test_a_lazy_codec_decodes_as_an_eager_one_does() -> None:
+    by_plugin = Registry(builtin()).types_by_plugin()
+    types = {name: MessageTypes(**roles) for name, roles in by_plugin.items()}
+    eager, lazy = Codec(types), Codec(types, lazy=BUILTIN_MESSAGES)
+    (frame,) = eager.encode_response("lock", 42, 0, [1], [Cancelled()])
+    assert lazy.decode(frame, 42, [Kind.RESPONSE]) == eager.decode(frame, 42, [Kind.RESPONSE])
+    assert len(lazy._decoders) == 1
