@@ -31,6 +31,8 @@ class Permission(NamedTuple):
     names: Names
     field: str = ""
     """The field that `names` reads, which `declare` checks."""
+    writes_if: Callable[[Any], bool] | None = None
+    """Tells which requests need a write rule, whatever `mode` is."""
 
 
 ADMIN = Permission("", WRITE, lambda _: None)

@@ -38,7 +38,7 @@ from ...protocols.session.messages import (
     SessionList,
 )
 from ...protocols.session.plugin import SessionPlugin
-from ...protocols.traits import ADMIN, ANY_USER, Permission, label_of
+from ...protocols.traits import ADMIN, ANY_USER, WRITE, Permission, label_of
 from ...protocols.users.messages import PLUGIN, User
 from ...protocols.users.permissions import permissions_of
 from ...protocols.users.rules import (
@@ -238,6 +238,8 @@ class AccessControl:
             message = type(operation)
             needed = self._permissions.get(message, ADMIN)
             try:
+                if needed.writes_if is not None and needed.writes_if(operation):
+                    needed = needed._replace(mode=WRITE)
                 if names := _denied_names(rights, needed, operation):
                     denied[position] = self._deny(rights, request.route, needed, message, names[0])
                 elif message in restrict:
@@ -381,7 +383,7 @@ def _is_discovery(request: Request) -> bool:
 
 
 def _denied_names(rights: Rights, needed: Permission, message: Any) -> Sequence[str]:
-    kind, mode, names_of, _ = needed
+    kind, mode, names_of, _, _ = needed
     names, kind = names_of(message), kind or ""
     if isinstance(names, str):
         return () if rights.allows(kind, mode, names) else (names,)

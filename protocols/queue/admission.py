@@ -279,7 +279,7 @@ def _check_credit(operation: UpdateCredit) -> Failure | None:
 
 
 def _check_watch(operation: WatchCondition) -> Failure | None:
-    room = 1 <= operation.size <= ROWS_MAX and operation.bytes >= 0
+    room = 0 <= operation.size <= ROWS_MAX and min(operation.bytes, operation.ticket) >= 0
     if operation.condition not in (ROOM, DRAINED) or not room:
         return _BAD_CONDITION
     return _queue(operation)

@@ -211,6 +211,13 @@ def test_every_request_is_denied_without_its_rule(node):
         assert denied(node.call("writer", about(kind, "open")))
 
 
+def test_a_reader_cannot_hold_a_queues_room(node):
+    node.add("reader", "queue:*:read")
+    node.put("open")
+    assert denied(node.call("reader", queue.WatchCondition("open", queue.ROOM)))
+    assert not denied(node.call("reader", queue.WatchCondition("open", queue.DRAINED)))
+
+
 def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     frame = Request("mesi", 7, 0, 0, 0, 0, [0], [mesi.RenewLeases(1, (1,))], "ann")
     node.access._freshness.until = 0.0

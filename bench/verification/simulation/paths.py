@@ -78,6 +78,7 @@ PATHS = {
     "job_snoozed": "a job was released with a delay",
     "group_concurrency": "a message group had several leases",
     "rate_limit": "a queue leased at least half of what its `max_rate` allows",
+    "producer_in_line": "a put was stored that had begun while other producers waited for room",
     "scheduled_run": "a worker got a run of a schedule",
     "runs_merged": "one run of a schedule stood for those of a long outage",
     "sealed_note": "a dead letter's reason had gone to disk",

@@ -7,6 +7,7 @@ resubmitted under another sequence number. Blocked puts keep their order.
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -16,6 +17,7 @@ from ....protocols.queue.messages import (
     BLOCK,
     DROPPING,
     ROOM,
+    ConditionStatus,
     GetStats,
     QueueStatsList,
     Row,
@@ -49,7 +51,7 @@ BYTES_MAX = 256 * 1024 * 1024
 """Pending puts, or their bytes, beyond these limits raise `Busy`."""
 
 UNBLOCK_MAX = 64
-"""How many blocked puts are retried when space frees up."""
+"""The most blocked puts that are retried in one turn."""
 
 DECLARED_MAX = 3
 """How often one put redeclares a queue that keeps being deleted."""
@@ -69,6 +71,11 @@ def size_of(rows: tuple[Row, ...]) -> int:
         for name, value in row.headers:
             size += len(name) + len(value)
     return size
+
+
+def _bytes_of(put: PutRequest) -> int:
+    """What `max_bytes` counts."""
+    return put.size - len(put.rows) * ROW_BYTES
 
 
 class Puts:
@@ -344,10 +351,11 @@ class Puts:
 
     def _watch_full(self, queue: QueueState, now: float) -> None:
         """Refresh a full queue's `on_full` policy and wait for space."""
-        if not queue.blocked and not queue.settings_stale:
-            del self._full_queues[queue.name]
-            self._waits.drop(queue, ROOM)
-            return
+        if not queue.blocked:
+            self._waits.leave_line(queue, now)
+            if not queue.settings_stale:
+                del self._full_queues[queue.name]
+                return
         if now - queue.refreshed_at >= SETTINGS_AGE_S:
             queue.settings_stale = False
             queue.refreshed_at = now
@@ -355,9 +363,8 @@ class Puts:
             self._registry.send(queue, query, lambda call: self._on_settings(queue, call), now)
         if queue.blocked and not queue.unblocking:
             first = queue.blocked[0]
-            count = len(first.rows)
-            total = first.size - count * ROW_BYTES
-            self._waits.wait(queue, ROOM, count, total, lambda _: self._unblock(queue))
+            unblock = partial(self._unblock, queue)
+            self._waits.wait(queue, ROOM, len(first.rows), _bytes_of(first), unblock, first.ticket)
 
     def _on_settings(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result
@@ -371,13 +378,21 @@ class Puts:
                 if blocked:
                     self._requeue(queue, blocked)  # the new policy decides
 
-    def _unblock(self, queue: QueueState) -> None:
-        """Retry the first blocked puts."""
+    def _unblock(self, queue: QueueState, result: object) -> None:
+        """Retry the first blocked put, and those after it for which the leader has room."""
+        status = result if type(result) is ConditionStatus else ConditionStatus(True)
+        count, total = status.spare, status.spare_bytes
         trying: list[PutRequest] = []
         while queue.blocked and len(trying) < UNBLOCK_MAX:
-            put = queue.blocked.popleft()
+            put = queue.blocked[0]
+            if trying:
+                count, total = count - len(put.rows), total - _bytes_of(put)
+                if count < 0 or total < 0:
+                    break
+            else:
+                put.ticket = status.ticket
             put.blocked, put.unblocked = False, True
-            trying.append(put)
+            trying.append(queue.blocked.popleft())
         queue.unblocking = len(trying)
         queue.unsent_puts[:0] = trying
         self._pending[queue.name] = queue

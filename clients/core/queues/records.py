@@ -199,6 +199,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     - `waits`: block while the queue is full, if its policy allows.
     - `sent`: it may have been stored.
     - `blocked`: waiting for space. `unblocked`: being retried after that.
+    - `ticket`: its place among all producers, which it keeps if that retry is refused.
     - `redeclared`: how often the queue was recreated for it.
     - `message_key`, `replaces`: as in `Put`. Such a request is `atomic`.
     - `number`: submission order, which retries preserve.
@@ -213,6 +214,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     sent: bool = False
     blocked: bool = False
     unblocked: bool = False
+    ticket: int = 0
     redeclared: int = 0
     number: int = 0
     message_key: str = ""

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ....protocols.plugin import GroupId
-from ....protocols.queue.messages import ConditionMet, ConditionStatus, WatchCondition
+from ....protocols.queue.messages import ROOM, ConditionMet, ConditionStatus, WatchCondition
 from ..policy import KEEPALIVE_S, LONG_AGO
 from ..records import Call
 from .records import QueueState, is_denied, is_missing
@@ -20,13 +20,14 @@ from .registry import QueueRegistry
 
 
 class QueueWait(msgspec.Struct, eq=False):
-    """A wait for a `condition`, next polled `at` that time."""
+    """A wait for a `condition`, next polled `at` that time. `ticket` is its place in line."""
 
     queue: QueueState
     condition: int
     size: int
     bytes: int
     callback: Callable[[object], None]
+    ticket: int = 0
     at: float = LONG_AGO
     polling: bool = False
 
@@ -45,19 +46,27 @@ class QueueWaits:
         size: int,
         total: int,
         callback: Callable[[object], None],
+        ticket: int = 0,
     ) -> None:
         """Run `callback` in mid-turn once the condition holds or access is denied. For space,
         `size` and `total` are the number of messages and bytes needed."""
         found = self._waiting.get((queue.name, condition))
         if found is None:
             self._waiting[queue.name, condition] = QueueWait(
-                queue, condition, size, total, callback
+                queue, condition, size, total, callback, ticket
             )
         else:
             found.size, found.bytes = size, total
 
     def drop(self, queue: QueueState, condition: int) -> None:
         self._waiting.pop((queue.name, condition), None)
+
+    def leave_line(self, queue: QueueState, now: float) -> None:
+        """End a wait for space, and have the leader pass its place on at once."""
+        if self._waiting.pop((queue.name, ROOM), None) is not None:
+            self._registry.send(
+                queue, WatchCondition(queue.name, ROOM, size=0), lambda _: None, now
+            )
 
     def flush(self, now: float) -> None:
         for waiting in list(self._waiting.values()):
@@ -85,7 +94,9 @@ class QueueWaits:
         self._waiting.clear()
 
     def _poll(self, waiting: QueueWait, now: float) -> None:
-        query = WatchCondition(waiting.queue.name, waiting.condition, waiting.size, waiting.bytes)
+        query = WatchCondition(
+            waiting.queue.name, waiting.condition, waiting.size, waiting.bytes, waiting.ticket
+        )
         self._registry.send(
             waiting.queue, query, lambda call: self._on_response(waiting, call), now, waits=True
         )
@@ -94,6 +105,8 @@ class QueueWaits:
         waiting.polling = False
         key = (waiting.queue.name, waiting.condition)
         result: Any = call.result
+        if type(result) is ConditionStatus:
+            waiting.ticket = result.ticket
         met = is_missing(result) or (type(result) is ConditionStatus and result.met)
         if (met or is_denied(result)) and self._waiting.get(key) is waiting:
             del self._waiting[key]

@@ -8,14 +8,14 @@ Waiting receivers are served before any prefetch buffer, and a served consumer m
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import TypeAlias
 
 import msgspec
 
 from ...plugin import ClientId
-from ..messages import ConsumerCredit, WatchCondition
+from ..messages import ConsumerCredit
 from ..state.records import CONSUMERS_MAX
 
 CONSUMER_TTL_S = 1.0
@@ -29,7 +29,7 @@ SEQUENCES_MAX = 8_192
 """Clients and consumers, even departed ones, whose latest sequence number is remembered."""
 
 WAITS_MAX = 10_000
-"""`WatchCondition`s at one partition."""
+"""`WatchCondition`s of each kind at one partition."""
 
 Key: TypeAlias = tuple[str, ClientId, int]
 """Queue, client, and the client's number for the consumer."""
@@ -86,14 +86,6 @@ class Consumer(msgspec.Struct, gc=False):
         return min(self.capacity, self.receivers - len(self.unconfirmed) - self.proposed)
 
 
-class Wait(msgspec.Struct, gc=False):
-    """A registered `WatchCondition`."""
-
-    size: int
-    bytes: int
-    until_s: float
-
-
 class Share(msgspec.Struct, gc=False):
     """Messages allotted to a consumer."""
 
@@ -109,8 +101,8 @@ class ConsumerRegistry:
         self.queues: dict[str, dict[Key, Consumer]] = {}
         """By queue, in round-robin order."""
         self.count = 0
-        self.waits: dict[tuple[str, int], dict[ClientId, Wait]] = {}
-        """By queue and what is waited for."""
+        self.waits: dict[str, dict[ClientId, float]] = {}
+        """By queue: until when each client waits for it to drain."""
         self.waiting = 0
         self.recalls: OrderedDict[Key, float] = OrderedDict()
         """When to recall the prefetched messages of each absent consumer, earliest first."""
@@ -177,7 +169,7 @@ class ConsumerRegistry:
             for consumer in [c for c in consumers.values() if c.until_s < now]:
                 self.expire(consumer, now)
         for key, waits in list(self.waits.items()):
-            for client in [c for c, wait in waits.items() if wait.until_s < now]:
+            for client in [c for c, until_s in waits.items() if until_s < now]:
                 del waits[client]
                 self.waiting -= 1
             if not waits:
@@ -225,26 +217,18 @@ class ConsumerRegistry:
 
     # --- waits ----------------------------------------------------------------------------------
 
-    def wait(self, client: ClientId, request: WatchCondition, until_s: float) -> None:
-        waits = self.waits.setdefault((request.queue, request.condition), {})
-        if client not in waits:
+    def wait(self, client: ClientId, queue: str, until_s: float) -> None:
+        if client not in self.waits.get(queue, ()):
             if self.waiting >= WAITS_MAX:
                 return
             self.waiting += 1
-        waits[client] = Wait(request.size, request.bytes, until_s)
+        self.waits.setdefault(queue, {})[client] = until_s
 
-    def end_wait(self, client: ClientId, queue: str, condition: int) -> None:
-        waits = self.waits.get((queue, condition), {})
-        if waits.pop(client, None) is not None:
-            self.waiting -= 1
-            if not waits:
-                del self.waits[queue, condition]
-
-    def waits_of(self, queue: str) -> Iterator[tuple[ClientId, int, Wait]]:
-        """(client, what, wait) of one queue."""
-        for condition in (1, 2):
-            for client, wait in list(self.waits.get((queue, condition), {}).items()):
-                yield client, condition, wait
+    def end_waits(self, queue: str) -> list[ClientId]:
+        """Return the clients that waited for a queue."""
+        clients = list(self.waits.pop(queue, ()))
+        self.waiting -= len(clients)
+        return clients
 
 
 def _divide(

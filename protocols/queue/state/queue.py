@@ -116,6 +116,7 @@ _GOLDEN = 0x9E3779B97F4A7C15
 
 _LONG = Failure(Code.FULL, "the queue has max_length messages; take some out and retry")
 _BIG = Failure(Code.FULL, "the queue has max_bytes of messages; take some out and retry")
+_PROMISED = Failure(Code.FULL, "the queue's room goes to producers that have waited longer")
 _DROPPING = Failure(Code.FULL, "many old messages have to go first; put it again", (DROPPING,))
 _TOO_LARGE = Failure(Code.TOO_LARGE, "more than the whole queue may hold (max_length, max_bytes)")
 
@@ -146,8 +147,8 @@ class Queue:
 
     __slots__ = (
         "_drops_left", "acked", "crowd", "declared", "dedup", "delivered", "dropped", "duplicates",
-        "expired", "finished", "name", "outcomes", "pace", "paused", "put_count", "redelivered",
-        "refused", "schedules", "settings", "sources", "store",
+        "expired", "finished", "leaves", "name", "outcomes", "pace", "paused", "put_count",
+        "redelivered", "refused", "schedules", "settings", "sources", "store",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
@@ -168,6 +169,8 @@ class Queue:
         self.delivered = self.redelivered = self.acked = self.expired = 0
         self.outcomes = Outcomes()
         self._drops_left = 0
+        self.leaves: tuple[int, int] | None = None
+        """The messages and bytes that the put being applied must leave room for."""
         # For `activity.py`, and not replicated.
         self.finished: OrderedDict[int, int] = OrderedDict()
         """By client: the real time at which it settled its last lease, if that was recent."""
@@ -257,7 +260,15 @@ class Queue:
                 return _TOO_LARGE
             if self.store.bytes + total > settings.max_bytes:
                 return _BIG
-        return None
+        return None if self.leaves is None else self._refusal_for_others(count, total, *self.leaves)
+
+    def _refusal_for_others(
+        self, count: int, total: int, others: int, others_total: int
+    ) -> Failure | None:
+        settings, store = self.settings, self.store
+        is_long = count > 0 and 0 < settings.max_length < store.length + count + others
+        is_big = total > 0 and 0 < settings.max_bytes < store.bytes + total + others_total
+        return _PROMISED if is_long or is_big else None
 
     def _fits_after_dropping(self, count: int, total: int) -> bool:
         settings, store = self.settings, self.store

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
+from msgspec.structs import replace
+
 from ...errors import Code
 from ...limits.names import Prefixes
 from ...migration import rules
@@ -19,6 +21,7 @@ from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.body_files import Blocks, BodyFile
 from ...replica.replica import Replica
 from ..messages import (
+    BLOCK,
     IDS_PER_OPERATION,
     ROOM,
     STALE,
@@ -262,6 +265,11 @@ class QueueTable(StateMachine):
         if queue is None or operation.expects & ~queue.declared:
             return NO_QUEUE
         self.dirty[queue.name] = None
+        if (operation.leaves or operation.leaves_bytes) and queue.settings.on_full == BLOCK:
+            queue.leaves = operation.leaves, operation.leaves_bytes
+            result = self._put(moment, replace(operation, leaves=0, leaves_bytes=0))
+            queue.leaves = None
+            return result
         if operation.key:
             return edits.put_with_key(queue, moment, operation)
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):

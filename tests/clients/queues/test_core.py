@@ -28,6 +28,7 @@ from coterie.protocols.queue.messages import (
     REJECTED,
     RELEASE,
     ConditionMet,
+    ConditionStatus,
     Configure,
     Declare,
     DeleteQueue,
@@ -464,6 +465,42 @@ def test_blocked_puts_wait_in_order(cluster: QueueCluster) -> None:
         user.settle(lease, ACK)
         user.pass_time(0.1)
     assert all(type(put.result) is tuple for put in (*puts, late))
+
+
+def test_a_client_resends_only_what_fits(cluster: QueueCluster) -> None:
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
+    puts = [user.put("jobs", b"%d" % n, defaults=BLOCKING, waits=True) for n in range(12)]
+    del cluster.requests[:]
+    for _ in puts:
+        other.settle(other.get("jobs").result[0], ACK)
+        user.pass_time(0.1)
+    assert all(type(put.result) is tuple for put in puts)
+    assert sum(len(put.rows) for put in requests_of(cluster, Put)) == len(puts) - 2
+
+
+def test_a_put_that_times_out_leaves_the_line_at_once(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
+    user.put("jobs", b"a", b"b", defaults=BLOCKING)
+    user.put("jobs", b"c", waits=True, deadline=user.now + 0.1)
+    user.pass_time(0.15)
+    assert [watch.size for watch in requests_of(cluster, WatchCondition)] == [1, 0]
+
+
+def test_a_put_repeats_its_ticket_until_it_is_stored(cluster: QueueCluster) -> None:
+    user, other, ticket = QueueClient(cluster), QueueClient(cluster, seed=2), 77
+    user.put("jobs", b"a", b"b", defaults=BLOCKING)
+    # The leader calls it in vain once.
+    responses = [ConditionStatus(False, ticket), ConditionStatus(True, ticket)]
+    cluster.refuse = lambda _, request: (
+        responses.pop(0) if type(request) is WatchCondition and responses else None
+    )
+    user.put("jobs", b"c", waits=True)
+    user.put("jobs", b"d", waits=True)
+    user.pass_time(0.4)
+    assert [one.ticket for one in requests_of(cluster, WatchCondition)] == [0, ticket, ticket]
+    other.settle(other.get("jobs").result[0], ACK)
+    user.pass_time(0.1)
+    assert requests_of(cluster, WatchCondition)[-1].ticket == 0
 
 
 def test_a_nonblocking_put_is_rejected(cluster: QueueCluster) -> None:

@@ -111,7 +111,7 @@ def test_invalid_operations_are_refused_without_an_entry(
         (Peek(".", 1), Code.BAD_NAME),
         (Peek("q", -1), Code.MALFORMED),
         (WatchCondition("q", 3), Code.MALFORMED),
-        (WatchCondition("q", ROOM, 0), Code.MALFORMED),
+        (WatchCondition("q", ROOM, -1), Code.MALFORMED),
         (GetStats("x" * 256), Code.BAD_NAME),
         (update_credit(-1), Code.MALFORMED),
         (update_credit(credit=-1), Code.MALFORMED),

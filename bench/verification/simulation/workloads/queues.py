@@ -18,6 +18,7 @@ from .....clients.errors import Full
 from .....clients.queues.consumer import AsyncMessages
 from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
+from .backpressure import BlockedProducer
 from .job_edits import JobEditor
 from .jobs import Jobs
 from .memory_pressure import squeeze
@@ -79,6 +80,8 @@ class QueueUser:
             JobEditor(process, list(self._jobs.values())).start(self._has_work)
             if process.chance(0.5):
                 process.repeat(ReminderUser(process).step, pace_s=0.1, cancels=0.02)
+        if scenario.blocks_puts:
+            BlockedProducer(process).start()
         if scenario.has_schedules:
             process.spawn(ScheduleUser(process).run())
         # A backlog that fills small disks brings its own pressure, and expects no other refusal.
