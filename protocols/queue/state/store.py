@@ -18,14 +18,15 @@ Most queues never need most containers, which take 8 KiB even when empty. So a s
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from typing import cast
 
 from msgspec.structs import replace
 
 from ...common.sorted_keys import SortedKeys
 from ...replica.idempotency import KeyedResults
-from ..messages import Lease, Row
+from ..messages import Lease, LeaseRow, Row
 from .aside import Aside
 from .causes import Causes
 from .deadlines import TICK_BITS, Deadlines
@@ -698,6 +699,19 @@ class MessageStore:
             for name in dict.fromkeys([*self.in_flight, *self.groups.partly_delayed()]):
                 if (group := self.groups.open(name)) is not None:
                     self._on_group_changed(group, name)
+
+    def count_freed_by(self, acks: Iterable[LeaseRow]) -> int:
+        """How many more messages would be `available` after these acks. It may count one that a
+        delay holds up."""
+        acked: Counter[str] = Counter()
+        for message, token in acks:
+            if (record := self.leased.get(message)) is not None and record.token == token:
+                acked[record.row.group] += 1
+        freed = 0
+        for name, count in acked.items():
+            if (group := self.groups.get(name)) is not None:
+                freed += min(count, group.ready - group.behind - bool(group.offered))
+        return freed
 
     def set_turn(self, name: str, turn: int) -> None:
         """Let a group's next message rank no earlier than `turn`."""

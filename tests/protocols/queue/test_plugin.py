@@ -540,6 +540,19 @@ def test_the_time_left_is_reported(env: Harness) -> None:
     )
 
 
+def test_an_ack_shares_its_entry_with_the_next_lease_of_its_group(env: Harness) -> None:
+    env.request(put(b"a", b"b", group="g"))
+    come(env, credit=3, waiting=3)
+    assert env.notified() == [(7, 1, [b"a"])]
+    for kinds, bodies in ((["Settle", "Lease"], [[b"b"]]), (["Settle"], [])):
+        (held,) = env.table.queues["q"].store.leased.values()
+        env.request(Settle("q", (Settlement(held.id, held.token + 1, ACK),)))
+        assert env.kinds() == ["Settle"], "a stale ack frees nothing"
+        env.request(Settle("q", (Settlement(held.id, held.token, ACK),)))
+        assert env.kinds() == kinds
+        assert [found for _, _, found in env.notified()] == bodies
+
+
 # Waits
 
 
