@@ -72,7 +72,7 @@ class Group(msgspec.Struct, gc=False):
 class Groups:
     """Only a group from `open`, `join` or `leave` may be changed, and only until `pack`."""
 
-    __slots__ = ("_by_behind", "_delayed", "_open", "_packed", "_turns", "_usage")
+    __slots__ = ("_by_behind", "_open", "_packed", "_partly_delayed", "_turns", "_usage")
 
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
@@ -80,7 +80,7 @@ class Groups:
         self._packed = PackedNames(usage)
         self._turns = 0
         """How many groups have a turn."""
-        self._delayed = 0
+        self._partly_delayed = PackedNames(usage)
         self._by_behind: dict[int, int] = {}
         """How many groups have each `behind`. A new `group_concurrency` need not visit them."""
 
@@ -106,7 +106,8 @@ class Groups:
         name = record.row.group
         group = self.open(name) or self._add(name, Group(SortedPairs("QQ")))
         group.members.add(record.position + is_delayed * DELAYED_BIT, record.id)
-        self._delayed += is_delayed
+        if _is_alone_of_its_kind(group, is_delayed, group.ready + (not is_delayed)):
+            self._partly_delayed.add(name)
         self._usage.add_fixed(MEMBER_BYTES)
         return group
 
@@ -114,8 +115,9 @@ class Groups:
         """A group ends with its last message."""
         group = self.open(name := record.row.group)
         assert group is not None, name
+        if _is_alone_of_its_kind(group, is_delayed, group.ready):
+            self._partly_delayed.pop(name)
         group.members.remove(record.position + is_delayed * DELAYED_BIT, record.id)
-        self._delayed -= is_delayed
         self._usage.add_fixed(-MEMBER_BYTES)
         if not group.members.count:
             self._turns -= group.turn > 0
@@ -146,14 +148,8 @@ class Groups:
         return sum([count * min(behind, most) for behind, count in self._by_behind.items()])
 
     def partly_delayed(self) -> list[str]:
-        """The groups with both ready and delayed members. Any delayed member makes it read all."""
-        if not self._delayed:
-            return []
-        found = [name for name, one in self._open.items() if 0 < one.ready < one.members.count]
-        for name, (_, _, _, ready, _, _, *pairs) in self._packed.capture():
-            if 0 < ready < len(pairs) // 2:
-                found.append(name)
-        return found
+        """The groups with both ready and delayed members."""
+        return list(self._partly_delayed)
 
     def pack(self, name: str) -> None:
         group = self._open.get(name)
@@ -167,16 +163,18 @@ class Groups:
             for _ in range(min(STEP, len(self._open))):
                 self._usage.add_fixed(-_memory(*self._open.popitem()))
             yield
-        while self._packed.clear_step(STEP):
+        while self._packed.clear_step(STEP) or self._partly_delayed.clear_step(STEP):
             yield
 
     def recount(self, usage: Usage) -> None:
         """Charge `usage` what the groups should have charged their own."""
         assert self._turns == sum(self[name].turn > 0 for name in self)
-        assert self._delayed == sum(self[name].members.count - self[name].ready for name in self)
+        mixed = [name for name in self if 0 < self[name].ready < self[name].members.count]
+        assert self.partly_delayed() == sorted(mixed)
         assert self._by_behind == Counter(filter(None, (self[name].behind for name in self)))
         usage.add_fixed(sum(_memory(name, group) for name, group in self._open.items()))
         self._packed.recount(usage)
+        self._partly_delayed.recount(usage)
 
     def _add(self, name: str, group: Group) -> Group:
         self._open[name] = group
@@ -187,6 +185,12 @@ class Groups:
         self._usage.add_fixed(-_memory(name, self._open.pop(name)))
         if not self._open:
             self._open.clear()  # an emptied dict keeps its table
+
+
+def _is_alone_of_its_kind(group: Group, is_delayed: bool, ready: int) -> bool:
+    """Whether a member is the only delayed one beside ready ones, or the other way round."""
+    count = group.members.count
+    return count > 1 and (count - ready if is_delayed else ready) == 1
 
 
 def _memory(name: str, group: Group) -> int:

@@ -694,9 +694,11 @@ class MessageStore:
     def set_group_concurrency(self, concurrency: int) -> None:
         """A change visits the groups that have leases, and those that a delay may hold up."""
         if concurrency != self.group_concurrency:
+            changes_order = 1 in (concurrency, self.group_concurrency)
+            held_up = self.groups.partly_delayed() if changes_order else []
             self.group_concurrency = concurrency
             self.further = self.groups.sum_behind(concurrency - 1)
-            for name in dict.fromkeys([*self.in_flight, *self.groups.partly_delayed()]):
+            for name in dict.fromkeys([*self.in_flight, *held_up]):
                 if (group := self.groups.open(name)) is not None:
                     self._on_group_changed(group, name)
 

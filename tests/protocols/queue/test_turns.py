@@ -112,6 +112,19 @@ def test_a_new_concurrency_reads_no_group_of_a_backlog(partition, monkeypatch):
     assert partition.queue().store.available == 40
 
 
+def test_a_new_concurrency_visits_only_the_groups_that_a_delay_holds_up(partition, monkeypatch):
+    partition.put(b"first", group="held", delay_us=10**9)
+    partition.put(b"second", group="held")
+    partition.put(b"later", group="only delayed", delay_us=10**9)
+    partition.put(b"1", b"2", group="only ready")
+    partition.apply(partition.sealing())
+    assert partition.queue().store.available == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(PackedNames, "capture", lambda *_: pytest.fail("it read all groups"))
+        configure(partition, group_concurrency=2)
+    assert partition.queue().store.available == 3
+
+
 def test_a_lower_concurrency_holds_once_enough_leases_have_ended(partition):
     configure(partition, group_concurrency=3)
     partition.put(b"1", b"2", b"3", b"4", group="a")
