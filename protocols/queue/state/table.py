@@ -85,7 +85,7 @@ from ..messages import (
     WatchQueues,
     clip,
 )
-from . import edits, invariants, snapshot
+from . import edits, held_delays, invariants, snapshot
 from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded
 from .files import FileBuilder, compact_block
@@ -458,7 +458,7 @@ class QueueTable(StateMachine):
         time_us: int,
         limit: int,
         outage_us: int = 0,
-        holds_delays: Callable[[Queue], bool] = lambda queue: False,
+        delay_ration: Callable[[Queue], int | None] = lambda queue: None,
     ) -> tuple[tuple[str, int, int], ...]:
         """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
@@ -474,19 +474,22 @@ class QueueTable(StateMachine):
         for message, store in self.shared.retention.due(time_us + outage_us, 1):
             if store.dead_timer is not None and len(found) < limit:
                 found.append((store.name, message, store.dead_timer[0]))
-        found += self._passed_in_turn(time_us + outage_us, limit - len(found), holds_delays)
+        found += self._passed_in_turn(time_us + outage_us, limit - len(found), delay_ration)
         return tuple(found)
 
     def _passed_in_turn(
-        self, real_us: int, limit: int, holds_delays: Callable[[Queue], bool]
+        self, real_us: int, limit: int, delay_ration: Callable[[Queue], int | None]
     ) -> Iterator[tuple[str, int, int]]:
         """Take delays and ttls from each queue in turn, so that none waits for another's flood."""
         turns: deque[Iterator[tuple[str, int, int]]] = deque()
         for _, delays in self.shared.delays.due(real_us, limit):
-            if holds_delays(self.queues[delays.queue]):
-                delays.postpone(real_us + POSTPONED_US)
-            else:
+            queue = self.queues[delays.queue]
+            if (most := delay_ration(queue)) is None:
+                delays.search = None
                 turns.append(delays.passed(real_us))
+            else:
+                delays.postpone(real_us + POSTPONED_US)
+                turns.append(held_delays.of_idle_groups(queue.store, real_us, most))
         turns += (ttls.passed(real_us) for _, ttls in self.shared.ttl.due(real_us, limit))
         while turns and limit > 0:
             rows = turns.popleft()

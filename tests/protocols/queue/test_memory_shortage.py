@@ -40,7 +40,7 @@ from coterie.protocols.queue.messages import (
     WatchQueues,
 )
 from coterie.protocols.queue.plugin import EXPIRIES_MAX
-from coterie.protocols.queue.state.records import QUEUE_BYTES
+from coterie.protocols.queue.state.records import QUEUE_BYTES, STEP
 from coterie.protocols.queue.state.table import POSTPONED_US
 
 from support.backlog_leader import KIB, Leader
@@ -356,3 +356,27 @@ def test_a_short_node_ends_the_delay_that_holds_up_a_group(env):
     env.shortage = SHORT
     env.wait(2)
     assert env.ask() == 1
+
+
+@pytest.mark.parametrize("noisy_delays", [0, 2 * STEP])
+def test_a_short_node_ends_a_quiet_groups_delay_behind_a_noisy_backlog(env, noisy_delays):
+    env.put(*[b"x"] * 2 * RATION, group="noisy")
+    for _ in range(noisy_delays // STEP):
+        env.put(*[b"x"] * STEP, group="noisy", delay_us=SECOND)
+    first, second = env.put(b"a", b"b", group="quiet", delay_us=2 * SECOND).ids
+    env.shortage, store = SHORT, env.table.queues["q"].store
+    env.wait(3)
+    for _ in range(6):
+        env.wait(2 * POSTPONED_US / SECOND)
+    assert first in store.waiting and second in store.delayed
+    assert store.ready == 2 * RATION + 1
+
+
+def test_many_quiet_groups_come_due_only_as_fast_as_a_short_node_leases(env):
+    env.put(*[b"x"] * RATION, group="noisy")
+    for number in range(3 * RATION):
+        env.put(b"x", group=str(number), delay_us=SECOND)
+    env.shortage = SHORT
+    env.wait(2)
+    env.wait(1)
+    assert env.table.queues["q"].store.available == RATION
