@@ -10,6 +10,7 @@ from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import NO_DEDUP, Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin
+from coterie.protocols.queue.delivery.producers import BlockedProducers
 from coterie.protocols.queue.messages import DONE
 from coterie.protocols.queue.quotas import Quotas
 from coterie.protocols.queue.state import snapshot
@@ -147,3 +148,11 @@ def dead_letters_leave_room_to_other_queues(patch: Patch) -> None:
 def a_failing_backlog_stays_on_disk(patch: Patch) -> None:
     """A backlog turns into dead letters until the node has no memory left."""
     patch.setattr(Quotas, "ration", lambda *_: None)
+
+
+@safeguard(
+    groups=3, test="protocols/queue/test_producers.py::test_small_puts_do_not_starve_a_large_one"
+)
+def puts_leave_room_to_those_that_wait(patch: Patch) -> None:
+    """Whoever comes while there is room gets it."""
+    patch.setattr(BlockedProducers, "leaving_room", lambda self, queue, client, put, **_: put)
