@@ -106,7 +106,7 @@ class QueueWaits:
         key = (waiting.queue.name, waiting.condition)
         result: Any = call.result
         if type(result) is ConditionStatus:
-            waiting.ticket = result.ticket
+            waiting.ticket = result.ticket or waiting.ticket
         met = is_missing(result) or (type(result) is ConditionStatus and result.met)
         if (met or is_denied(result)) and self._waiting.get(key) is waiting:
             del self._waiting[key]

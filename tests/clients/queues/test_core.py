@@ -497,7 +497,7 @@ def test_a_put_repeats_its_ticket_until_it_is_stored(cluster: QueueCluster) -> N
     user.put("jobs", b"c", waits=True)
     user.put("jobs", b"d", waits=True)
     user.pass_time(0.4)
-    assert [one.ticket for one in requests_of(cluster, WatchCondition)] == [0, ticket, ticket]
+    assert [one.ticket for one in requests_of(cluster, WatchCondition)] == [0, *[ticket] * 3]
     other.settle(other.get("jobs").result[0], ACK)
     user.pass_time(0.1)
     assert requests_of(cluster, WatchCondition)[-1].ticket == 0

@@ -15,7 +15,6 @@ from coterie.protocols.queue.messages import (
     NACK,
     ROOM,
     ConditionMet,
-    ConditionStatus,
     Delivery,
     Peek,
     Purge,
@@ -198,7 +197,7 @@ def test_short_queues_together_stay_within_the_limit() -> None:
 def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
     env = Leader(memory_bytes=64 * KIB)
     env.fill(delay_us=900 * SECOND)
-    assert env.request(WatchCondition("q", ROOM, 8, 8_000)) == [ConditionStatus(False)]
+    assert not env.request(WatchCondition("q", ROOM, 8, 8_000))[0].met
     env.request(Purge("q"))
     env.rest()
     assert (7, ConditionMet("q", ROOM)) in env.notifications()

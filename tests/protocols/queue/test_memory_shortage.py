@@ -17,7 +17,6 @@ from coterie.protocols.queue.messages import (
     REJECTED,
     ROOM,
     CancelMessages,
-    ConditionStatus,
     Declaration,
     Declare,
     DeclareSettings,
@@ -70,7 +69,7 @@ class Node(Leader):
         return not refused
 
     def has_room(self, name, total):
-        return self.request(WatchCondition(name, ROOM, 1, total)) == [ConditionStatus(True)]
+        return self.request(WatchCondition(name, ROOM, 1, total))[0].met
 
     def leases(self, name="q"):
         return list(self.table.queues[name].store.leased.values())

@@ -561,8 +561,8 @@ def test_a_wait_for_room_is_notified(env: Harness) -> None:
     env.request(put(b"a", b"b", name="p"))
     come(env, queue="p")
     (_, notification) = env.notifications()[0]
-    assert env.request(WatchCondition("p", ROOM)) == [ConditionStatus(True)]
-    assert env.request(WatchCondition("p", ROOM, 2)) == [ConditionStatus(False)]
+    assert env.request(WatchCondition("p", ROOM))[0].met
+    assert not env.request(WatchCondition("p", ROOM, 2))[0].met
     come(env, queue="p", credit=2, known=notification.deliveries[0].token)
     assert (7, ConditionMet("p", ROOM)) in env.notifications()
     env.request(put(b"c", name="p"))
@@ -715,7 +715,7 @@ def test_a_node_takes_only_so_much(env: Harness) -> None:
     assert len(first.ids) == 3
     assert code(second) is Code.FULL, "what is proposed counts"
     assert second.detail == (NOT_REMEMBERED,), "a copy of it may have been put"
-    assert env.request(WatchCondition("q", ROOM)) == [ConditionStatus(True)]
+    assert env.request(WatchCondition("q", ROOM))[0].met
     assert len(env.request(put(b"x"))[0].ids) == 1
 
 
@@ -725,8 +725,8 @@ def test_room_in_memory_ends_a_wait_for_room() -> None:
     env.request(Declare("p", QueueSettings()))
     env.request(put(*[b"x" * 100] * 3))
     assert code(env.request(put(b"x" * 200, name="p"))[0]) is Code.FULL
-    assert env.request(WatchCondition("p", ROOM)) == [ConditionStatus(True)]
-    assert env.request(WatchCondition("p", ROOM, bytes=200)) == [ConditionStatus(False)]
+    assert env.request(WatchCondition("p", ROOM))[0].met
+    assert not env.request(WatchCondition("p", ROOM, bytes=200))[0].met
     env.request(Purge("q"))
     env.rest()
     assert (7, ConditionMet("p", ROOM)) in env.notifications()
