@@ -6,6 +6,7 @@ hooks: [docs/hooks.py]
 exclude_docs: |
   figures/
   generate.py
+  generators/
   hooks.py
   __pycache__/
 nav:
@@ -60,6 +61,9 @@ nav:
       - api.md
       - reference.md
       - commands.md
+      - limits.md
+      - metrics.md
+      - status-codes.md
       - http.md
       - guarantees.md
       - compatibility.md

@@ -19,7 +19,10 @@ class Metric(NamedTuple):
 
 
 def gauge(name: str, text: str, values: Any, *labels: str) -> Metric:
-    """`coterie_NAME`. `values` is a number, a dict with one label, or keyed by tuples with more."""
+    """`coterie_NAME`. `values` is a number, a dict with one label, or keyed by tuples with more.
+
+    None stands for an unknown number, and gives no sample.
+    """
     return Metric(name, text, values, labels, False)
 
 
@@ -36,3 +39,11 @@ def numbers(
         if isinstance(value, int | float) and not isinstance(value, bool):
             text = f"The {plugin} protocol's {key!r} statistic on this node."
             yield Metric(f"{plugin}_{key}", text, value, (), key in counters)
+
+
+def described(
+    plugin: str, status: Mapping[str, Any], texts: Mapping[str, str], counters: Container[str] = ()
+) -> Iterator[Metric]:
+    """Like `numbers`, but for exactly the keys of `texts`, which says what each one means."""
+    for key, text in texts.items():
+        yield Metric(f"{plugin}_{key}", text, status.get(key), (), key in counters)

@@ -3,7 +3,7 @@ election queries at the leader."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 from ..access import AccessPolicy
@@ -12,6 +12,7 @@ from ..common.long_polls import LongPolls
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
+from ..metrics import Metric, described
 from ..plugin import CONTROL, Failure, GroupId, Message, Request
 from . import memory
 from .messages import (
@@ -162,6 +163,10 @@ class CoordinationPlugin(ValidatingPlugin):
     def status(self) -> dict[str, Any]:
         table = self._table()
         return {"names": len(table.store.primitives), "fences": len(table.store.fences.tokens)}
+
+    def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
+        texts = {"names": "Semaphores, events and other primitives in use.", "fences": "Fences."}
+        return described(self.name, status, texts)
 
     def _check_election(
         self, query: InspectElection

@@ -6,7 +6,7 @@ checks again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar
 
@@ -16,6 +16,7 @@ from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
 from ..limits.names import SESSION_ALLOWANCE
+from ..metrics import Metric, described
 from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, Request, run_queries
 from .messages import (
     CLAIMS_PER_OWNER_MAX,
@@ -206,6 +207,18 @@ class LockPlugin(ValidatingPlugin):
                 for time_us, owner, cycle in table.resolver.victims
             ],
         }
+
+    def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
+        texts = {
+            "held": "Locks that are held.",
+            "contended": "Locks that have waiters.",
+            "waits": "Requests that wait for a lock.",
+            "deferred": "Locks that are not granted for now, as after their holder's expiry.",
+            "transactions": "Open transactions.",
+            "deadlocks": "Deadlocks that were broken.",
+            "sweeps": "This node's searches of all waits for deadlocks.",
+        }
+        return described(self.name, status, texts)
 
     def _table(self) -> LockTable:
         table = self.port.machine(CONTROL)

@@ -71,13 +71,13 @@ def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
     cacher, homes, memory = report["cacher"], report["homes"], report["memory"]
     for make, name, text, value in (
         (counter, "hits", "Reads served from this node's memory, with no fetch.", cacher["hits"]),
-        (counter, "stale_reads", "Sampled hits that differed from the home.", cacher["stale"]),
+        (counter, "stale_reads", "Sampled hits that were stale. It must stay 0.", cacher["stale"]),
         (counter, "writes", "Writes at this node's homes.", homes["writes"]),
         (counter, "invalidations", "Invalidations sent to holders.", homes["invalidated"]),
         (counter, "lease_waits", "Holders whose lease a write waited out.", homes["lease_waits"]),
         (counter, "evictions", "Values evicted at this node's homes.", memory["evictions"]),
         (gauge, "keys", "Keys in memory at this node's homes.", homes["keys"]),
-        (gauge, "dirty_lines", "Lines owned for write-back.", homes["dirty"]),
+        (gauge, "dirty_lines", "Keys that clients own for write-back.", homes["dirty"]),
         (gauge, "memory_limit_bytes", "--cache-memory-bytes, or 0.", memory["limit_bytes"]),
     ):
         yield make(f"cache_{name}", text, value)

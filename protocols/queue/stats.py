@@ -7,7 +7,7 @@ from itertools import chain, zip_longest
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
-from ..metrics import Metric, counter, gauge, numbers
+from ..metrics import Metric, counter, described, gauge
 from ..plugin import GroupId
 from .activity import Inspector
 from .messages import QueueStats
@@ -18,11 +18,47 @@ LISTED_MAX = 200
 STEP = 200
 """Queues visited at once, which takes about 5 ms."""
 
-SUMS = (
-    "ready", "delayed", "leased", "dead", "put", "delivered", "redelivered", "acked", "dropped",
-    "expired", "duplicates", "consumers", "held", "running", "retrying", "failed", "withheld",
-)  # fmt: skip
-"""Fields summed over all queues."""
+SUMS = {
+    "ready": "Ready messages.",
+    "delayed": "Messages whose delay has not ended.",
+    "leased": "Messages that are leased to a consumer.",
+    "dead": "Dead letters.",
+    "put": "Messages put.",
+    "delivered": "Deliveries.",
+    "redelivered": "Deliveries of messages that were delivered before.",
+    "acked": "Messages acked.",
+    "dropped": "Messages dropped from a full queue, and dead letters dropped for age or room.",
+    "expired": "Messages whose TTL has passed.",
+    "duplicates": "Puts that repeated a dedup_id or key.",
+    "consumers": "Consumers.",
+    "held": "Ready messages that wait behind their group, are unreadable or are withheld.",
+    "running": "Leased messages whose job has begun.",
+    "retrying": "Ready and delayed messages that were delivered before.",
+    "failed": "Nacks, rejections and expired deliveries.",
+    "withheld": "Ready messages that the leader holds back for lack of memory.",
+}
+"""The fields that are summed over all queues, and the texts of their metrics."""
+
+DETAILS = {
+    "bytes": "Size of the queue's messages.",
+    "memory_bytes": "Memory that the queue uses.",
+    "disk_bytes": "Disk space that the queue's bodies use.",
+    "oldest_s": "Age of the oldest ready message.",
+    "paused": "1 while the queue is paused.",
+    "longest_seconds": "Age of the longest-running job.",
+    "failing": "1 while the queue's deliveries keep failing.",
+    "full": "1 while a limit leaves no room for a put.",
+    "recently_expired": "Messages that expired in the last five to ten minutes.",
+    "recently_dropped": "Messages that were dropped in the last five to ten minutes.",
+}
+"""The further metrics of a listed queue."""
+
+SPACE = {
+    "memory_bytes": "Memory that all queues use on this node.",
+    "memory_bytes_max": "The limit of queues' memory on this node.",
+    "disk_bytes": "Disk space that all queues' bodies use on this node.",
+    "disk_bytes_max": "The limit of queues' disk space on this node.",
+}
 
 COUNTERS = (
     "put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates", "failed",
@@ -140,13 +176,11 @@ def _details(stats: QueueStats, memory_bytes: int, disk_bytes: int) -> dict[str,
 
 
 def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
-    totals = {key: value for key, value in report.items() if key not in ("count", "oldest_s")}
-    yield from numbers("queue", totals, COUNTERS)
+    yield from described("queue", report, SPACE | SUMS, COUNTERS)
     yield gauge("queue_queues", "Queues that this node leads.", report["count"])
-    yield gauge("queue_oldest_seconds", "Age of their oldest ready message.", report["oldest_s"])
-    queues = report["queues"]
-    for key in next(iter(queues.values()), ()):
+    yield gauge("queue_oldest_seconds", "Age of the oldest ready message.", report["oldest_s"])
+    for key, text in (SUMS | DETAILS).items():
         make = counter if key in COUNTERS else gauge
         unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
-        text = f"The {key!r} statistic of a queue, reported by its leader."
-        yield make(f"queues_{unit}", text, {n: queue[key] for n, queue in queues.items()}, "queue")
+        values = {name: queue.get(key) for name, queue in report["queues"].items()}
+        yield make(f"queues_{unit}", text, values, "queue")

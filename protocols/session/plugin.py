@@ -17,7 +17,7 @@ from ..common.term_stamp import stamped
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..metrics import Metric, numbers
+from ..metrics import Metric, described
 from ..placement.machine import PlacementTable
 from ..plugin import (
     CONTROL,
@@ -255,7 +255,13 @@ class SessionPlugin(ValidatingPlugin):
         }
 
     def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
-        return numbers(self.name, status, counters=("ended", "expired"))
+        texts = {
+            "sessions": "Clients' sessions.",
+            "ending": "Sessions that are being ended.",
+            "ended": "Sessions that have ended. A restart counts those in the log again.",
+            "expired": "Sessions that have expired. A restart counts those in the log again.",
+        }
+        return described(self.name, status, texts, counters=("ended", "expired"))
 
     def _on_keepalive(self, request: Request) -> None:
         keepalive = request.operations[0]

@@ -26,6 +26,9 @@ def generator():
     [
         "commands.md",
         "configuration.md",
+        "limits.md",
+        "metrics.md",
+        "status-codes.md",
         "design/cache.md",
         "design/locks.md",
     ],

@@ -29,7 +29,7 @@ def test_the_openapi_document_is_built_once_on_another_thread():
 def test_metrics_are_rendered_from_a_copy_on_another_thread(monkeypatch):
     counts = {"puts": 1}
 
-    def render(status, plugins):
+    def render(status, plugins, http):
         assert threading.current_thread() is not threading.main_thread()
         counts["puts"] += 1
         return b"%d" % status["queue"]["puts"]

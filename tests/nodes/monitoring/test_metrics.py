@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,7 +24,8 @@ from coterie.protocols.registry import builtin
 
 
 def prometheus(status, *extra):
-    return metrics.prometheus(status, [*builtin(), *extra])
+    http = defaultdict(lambda: None, answers={})
+    return metrics.prometheus(status, [*builtin(), *extra], http)
 
 
 def request(plugin: str, received_s: float, operations: int = 1) -> Request:
@@ -248,7 +250,20 @@ def test_queue_metrics_are_labelled_by_name(status: dict[str, Any]) -> None:
     assert families["coterie_queues_oldest_seconds"].samples[0].value == 1.5
     assert families["coterie_queues_paused"].samples[0].value == 0
     status["queue"]["queues"] = {}
-    assert b"coterie_queues" not in prometheus(status)
+    assert b"\ncoterie_queues" not in prometheus(status)
+
+
+def test_a_queues_unknown_figure_hides_no_other(status):
+    """A leader that has just loaded a snapshot does not know a queue's recent losses."""
+    status["queue"]["queues"] = {
+        "loaded": {"recently_expired": None, "recently_dropped": None},
+        "losing": {"recently_expired": 2, "recently_dropped": 3},
+    }
+    found = {key: value for key, value in samples(prometheus(status)).items() if "recent" in key[0]}
+    assert found == {
+        ("coterie_queues_recently_expired", (("queue", "losing"),)): 2,
+        ("coterie_queues_recently_dropped", (("queue", "losing"),)): 3,
+    }
 
 
 def test_the_numbers_of_a_plugins_status_are_gauges(status):
