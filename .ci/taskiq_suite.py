@@ -38,7 +38,7 @@ class QueueBroker(CoterieBroker):
         url = new_url()
         super().__init__(url)
         self.with_result_backend(CoterieResultBackend(url))
-        self.queue = self._cluster.queue(self.queue_name)
+        self.queue = self._sender.async_queue(self.queue_name)
         self.worker = None
         brokers.append(self)
 
@@ -48,7 +48,7 @@ class QueueBroker(CoterieBroker):
     wait_all = wait_tasks
 
     async def forget(self, task_id):
-        assert await self._cluster.cache("results").delete(coterie.key(task_id))
+        assert await self._site.async_cache("taskiq.results").delete(coterie.key(task_id))
 
 
 class WorkingBroker(QueueBroker):
@@ -81,7 +81,7 @@ async def stop_brokers(anyio_backend):
             broker.worker.cancel()
             await asyncio.wait([broker.worker])
         await broker.result_backend.shutdown()
-        await broker._cluster.close()
+        await broker._sender.close_async_client()
 
 
 def main(arguments):

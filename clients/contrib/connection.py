@@ -1,20 +1,17 @@
-"""The clients, caches and circuit breakers that the adapters in a web process share."""
+"""What the adapters in a web process add to a site: shared caches, behind circuit breakers."""
 
 from __future__ import annotations
 
-import functools
-import os
 import re
 import secrets
-import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..cache.cache import AsyncCache, Cache
 from ..locks.lock import AsyncLock
-from ..sync import Client
 from .breaker import Breaker, Probe
 from .names import valid_name
+from .site import PerUrl, Site
 from .urls import parse_url
 
 CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
@@ -23,8 +20,7 @@ CACHE_OPTIONS = ("name", "durable", "near", "near_bytes", "max_bytes", "consiste
 PROBES = 8
 """Reads side by side, so that any of several partitions can respond."""
 
-_opening = threading.Lock()
-"""Never held while waiting: it may be older than gevent's patches, and block every greenlet."""
+CONNECTIONS_MAX = 16
 
 
 class GuardedCache(NamedTuple):
@@ -39,7 +35,7 @@ class Connection:
     """One client. Each cache has its own breaker, as have locks: a Redis store can fail alone."""
 
     def __init__(self, endpoints: str | None, **options: Any) -> None:
-        self.client = Client(endpoints, **options)
+        self.client = Site(endpoints=endpoints, **options).client
         self._channel = self.client._channel
         self._caches: dict[object, GuardedCache] = {}
         self._breakers: dict[object, Breaker] = {}
@@ -79,17 +75,13 @@ class Connection:
             breaker.open(cause)
 
 
-@functools.lru_cache(16)
-def _connection(endpoints: str | None, _default: str | None, **options: Any) -> Connection:
-    """`_default` is only part of the key, so that a new value of the variable takes effect."""
-    return Connection(endpoints, **options)
+connection_at = PerUrl(Connection, CONNECTIONS_MAX)
 
 
 def open_connection(endpoints: str | None, options: Mapping[str, Any]) -> Connection:
     """Return the process's connection for these endpoints and client options."""
     own = {name: options[name] for name in CLIENT_OPTIONS if name in options}
-    with _opening:
-        return _connection(endpoints, endpoints or os.environ.get("COTERIE_ENDPOINTS"), **own)
+    return connection_at(endpoints, **own)
 
 
 def open_cache(

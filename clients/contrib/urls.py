@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 _URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
@@ -17,8 +16,6 @@ _SLIPS = (
     (r"^\s|\s$", "Remove the space or line break"),
     (r"\$[({A-Za-z_]|%\(|\{.*\}|<.*>", "Replace the placeholder with its value"),
 )
-
-T = TypeVar("T")
 
 
 class Url(NamedTuple):
@@ -112,27 +109,6 @@ def parse_worker_url(url: str) -> WorkerUrl:
     if limit := whole_number(options, "max_deliveries", "deliveries", 1_000_000):
         queue["max_deliveries"] = limit
     return WorkerUrl(prefix, client, queue)
-
-
-class PerUrl(Generic[T]):
-    """Keeps one object for each URL. A URL without hosts follows `COTERIE_ENDPOINTS`."""
-
-    def __init__(self, make: Callable[[str], T]) -> None:
-        self._make = make
-        self._made: dict[tuple[str, str | None], T] = {}
-
-    def __call__(self, url: str) -> T:
-        key = url, os.environ.get("COTERIE_ENDPOINTS")
-        return self._made.get(key) or self._made.setdefault(key, self._make(url))
-
-    def forget(self, made: T) -> None:
-        """Drop a shared object, so that the next caller gets a new one. It stays usable."""
-        for key, value in list(self._made.items()):
-            if value is made:
-                self._made.pop(key, None)
-
-    def cache_clear(self) -> None:
-        self._made.clear()
 
 
 def whole_number(options: dict[str, str], name: str, unit: str, most: int) -> int | None:

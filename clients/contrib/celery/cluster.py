@@ -1,4 +1,4 @@
-"""Keeps one client per `coterie://` URL for the life of the process."""
+"""What Celery adds to a site: its names, its queues' settings, and a client's helpers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from ....protocols.queue.messages import Declaration
 from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...queues.requests import library_declaration
-from ...sync import Client
 from ..names import valid_name
-from ..urls import QUEUE_DEFAULTS, PerUrl, parse_worker_url
+from ..site import PerUrl, Site
+from ..urls import QUEUE_DEFAULTS
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -49,13 +49,12 @@ class Cluster:
     """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
-        parsed = parse_worker_url(url)
-        self.prefix, client_options, self._settings = parsed
-        self.lease = parsed.lease_s
+        site = Site(url)
+        self.prefix, self._settings, self.lease = site.url.prefix, site.url.queue, site.url.lease_s
         self.max_deliveries: int = self._settings.get("max_deliveries", MAX_DELIVERIES)
         self._declaration = self._declaration_of({})
         self.url = url
-        self.client = Client(**client_options)
+        self.client = site.client
         self.encrypted = self.client._channel.driver.settings.keys is not None
         topology = self.cache("topology")
         self.outage = Outage(self.client._channel, topology.name)
@@ -96,6 +95,7 @@ class Cluster:
 
 
 cluster_at = PerUrl(Cluster)
+"""Keeps each for the life of the process, because its outbox orders the messages."""
 
 
 def update(cache: Cache, key: str, change: Callable[[bytes], bytes]) -> bytes:

@@ -10,7 +10,7 @@ from django.utils import timezone  # type: ignore[import-untyped]
 
 from ...cache.cache import Cache
 from ...errors import TooLarge
-from ..workers.site import Site, site_at
+from ..site import Site, site_at
 from ..workers.waiting import Patience
 from . import edits, ids, options
 from .api import (

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ...errors import CoterieError
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
-from ..workers.site import Site
+from ..site import Site
 from ..workers.unclaimed import UNCLAIMED_S
 from . import ids
 from .claims import Claims

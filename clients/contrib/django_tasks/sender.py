@@ -8,8 +8,8 @@ from functools import partial
 
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
+from ..site import Site
 from ..workers.jobs import Put
-from ..workers.site import Site
 from ..workers.waiting import Patience
 from . import ids
 from .claims import Claims

@@ -16,8 +16,8 @@ from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.keys import key as stored_key
+from ..site import site_at
 from ..workers.jobs import text_of
-from ..workers.site import site_at
 from .cluster import call, current, finishing, poll
 from .counters import Counter, Update
 

@@ -10,10 +10,9 @@ from functools import partial
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware
 
 from ...errors import CoterieError
+from ..site import Site
 from ..workers.jobs import Put, describe
-from ..workers.site import Site
 from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread
-from .cluster import Cluster
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
 from .listener import Listener
@@ -28,7 +27,7 @@ class CoterieBroker(AsyncBroker):
         self.decorator_class = Task
         self.queue_name = queue_name
         self._url = url
-        self._cluster = Cluster(url)
+        self._sender = Site(url)
         self._site: Site | None = None
         """Holds the leases, from the first `listen` until `shutdown`."""
         self._listeners: list[Listener] = []
@@ -42,7 +41,7 @@ class CoterieBroker(AsyncBroker):
                 await self._end_listeners()
             await super().shutdown()
         finally:
-            await self._cluster.close()
+            await self._sender.close_async_client()
 
     async def _end_listeners(self) -> None:
         worker_brokers.discard(self)
@@ -54,7 +53,7 @@ class CoterieBroker(AsyncBroker):
 
     async def kick(self, message: BrokerMessage) -> None:
         labels = message.labels
-        queue = self._cluster.queue(labels.get("queue_name") or self.queue_name)
+        queue = self._sender.async_queue(labels.get("queue_name") or self.queue_name)
         delivery = current.get()
         is_retry = delivery is not None and delivery.task_id == message.task_id
         try:

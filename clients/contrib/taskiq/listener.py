@@ -11,9 +11,9 @@ import threading
 import time
 from collections.abc import Callable
 
+from ..site import Site
 from ..workers.intake import Intake
 from ..workers.jobs import Job, Source
-from ..workers.site import Site
 from ..workers.waiting import WORKER, in_thread
 
 BATCH_MAX = 100

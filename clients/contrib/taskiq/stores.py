@@ -13,10 +13,11 @@ from taskiq.exceptions import ResultGetError
 from taskiq.serializers import JSONSerializer
 
 from ...arguments import to_seconds
+from ...cache.cache import AsyncCache
 from ...cache.keys import key
 from ...errors import CoterieError, TooLarge
+from ..site import Site
 from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
-from .cluster import Cluster
 from .deliveries import current, in_worker
 
 T = TypeVar("T")
@@ -42,10 +43,10 @@ class CoterieResultBackend(AsyncResultBackend[T]):
             raise ValueError(f"ttl must be above 0, or None to keep the results, not {ttl!r}")
         self.ttl = ttl
         self.serializer = serializer or JSONSerializer()
-        self._cluster = Cluster(url)
+        self._site = Site(url)
 
     async def shutdown(self) -> None:
-        await self._cluster.close()
+        await self._site.close_async_client()
 
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         try:
@@ -78,12 +79,12 @@ class CoterieResultBackend(AsyncResultBackend[T]):
         return TaskProgress[Any].model_validate(self.serializer.loadb(data))
 
     async def _read(self, kind: str, task_id: str) -> bytes | None:
-        cache = self._cluster.cache(kind)
+        cache = self._site.async_cache(f"taskiq.{kind}")
         data: bytes | None = await Patience(in_worker()).call_async(lambda: cache.get(key(task_id)))
         return data
 
     async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
-        cache = self._cluster.cache(kind)
+        cache = self._site.async_cache(f"taskiq.{kind}")
         data = self.serializer.dumpb(value.model_dump(mode="json"))
         patience = Patience(True, ROOM_WAIT_S) if in_worker() else Patience()
         await patience.call_async(lambda: cache.set(key(task_id), data, ttl=self.ttl))
@@ -94,17 +95,20 @@ class CoterieScheduleSource(ScheduleSource):
 
     def __init__(self, url: str = "coterie://", *, name: str = "schedules") -> None:
         self.name = name
-        self._cluster = Cluster(url)
+        self._site = Site(url)
 
     async def shutdown(self) -> None:
-        await self._cluster.close()
+        await self._site.close_async_client()
+
+    def _cache(self) -> AsyncCache:
+        return self._site.async_cache(f"taskiq.{self.name}")
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
-        cache, data = self._cluster.cache(self.name), schedule.model_dump_json().encode()
+        cache, data = self._cache(), schedule.model_dump_json().encode()
         await Patience(in_worker()).call_async(lambda: cache.set(key(schedule.schedule_id), data))
 
     async def delete_schedule(self, schedule_id: str) -> None:
-        await self._cluster.cache(self.name).delete(key(schedule_id))
+        await self._cache().delete(key(schedule_id))
 
     async def get_schedules(self) -> list[ScheduledTask]:
         """Waits out an outage. After an error, the scheduler would drop these for a minute."""
@@ -117,7 +121,7 @@ class CoterieScheduleSource(ScheduleSource):
         return schedules
 
     async def _read_all(self) -> dict[str, bytes]:
-        cache = self._cluster.cache(self.name)
+        cache = self._cache()
         return await cache.get_many([name async for name in cache])
 
     async def post_send(self, task: ScheduledTask) -> None:

@@ -1,6 +1,5 @@
 """What the adapters for Dramatiq, taskiq and `django.tasks` share. None of it is public.
 
-- `site.py`: the client, names and settings that a URL selects.
 - `waiting.py`: repeats a call through an outage, or until there is room.
 - `intake.py`: the receive buffer.
 - `jobs.py`: settles a received message, and keeps a retry's copy.

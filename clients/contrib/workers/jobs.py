@@ -18,7 +18,7 @@ from ...errors import CoterieError, Full, StaleLease
 from ...queues.message import Message
 from ...queues.queue import AsyncQueue, Queue
 from ...queues.views import PeekedMessage
-from .site import Site
+from ..site import Site
 from .unclaimed import Unclaimed
 from .waiting import WORKER, logger
 

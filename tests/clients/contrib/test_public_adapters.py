@@ -9,7 +9,7 @@ import pytest
 import coterie
 from coterie.clients.contrib.urls import parse_worker_url
 
-SHARED = ("workers", "urls")
+SHARED = ("workers", "site", "urls")
 """Parts of all three adapters, which the same rule holds for."""
 
 RULES_OF_CONSUME = ("coterie.clients.queues.time_limit", "coterie.clients.queues.jitter")
@@ -51,7 +51,7 @@ def may_import(module, name, adapter):
 def test_an_adapter_uses_only_public_names(root, name):
     files = list((root / "clients/contrib" / name).rglob("*.py"))
     assert files
-    for file in [*files, root / "clients/contrib/urls.py"]:
+    for file in [*files, root / "clients/contrib/site.py", root / "clients/contrib/urls.py"]:
         package = ".".join(("coterie", *file.parent.relative_to(root).parts))
         assert private_uses(file.read_text(), package, name) == [], file
 

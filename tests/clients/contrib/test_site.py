@@ -1,0 +1,24 @@
+"""The adapters keep one client for each URL."""
+
+from coterie.clients.contrib.site import PerUrl, Site
+
+NOWHERE = "coterie://127.0.0.1:1"
+
+
+def test_other_options_or_default_endpoints_select_another_site(monkeypatch):
+    site_at = PerUrl(Site)
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://127.0.0.1:1")
+    first = site_at("coterie://")
+    assert site_at("coterie://") is first
+    assert site_at("coterie://", timeout=1) is not first
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://127.0.0.1:2")
+    assert site_at("coterie://") is not first
+
+
+def test_the_least_recently_used_site_is_dropped():
+    site_at = PerUrl(Site, count_max=2)
+    shop, blog = site_at(f"{NOWHERE}/shop"), site_at(f"{NOWHERE}/blog")
+    site_at(f"{NOWHERE}/shop")
+    site_at(f"{NOWHERE}/wiki")
+    assert site_at(f"{NOWHERE}/shop") is shop
+    assert site_at(f"{NOWHERE}/blog") is not blog
