@@ -1,16 +1,18 @@
-"""A circuit breaker for the calls of a web process.
+"""A circuit breaker, so that the timeouts of an outage do not add up.
 
-Each call to a cluster that is down waits for the client's timeout, so a few requests would occupy
-every worker of a site. The breaker opens when a call has timed out, which a failover does not
-cause. While it is open, calls fail at once. Probes run on the client's loop and close it on the
-first response, so no request has to wait to find out.
+Each call to a cluster that is down waits for the client's timeout. A few requests would occupy
+every worker of a site, and a Celery worker would wait once for each step of its shutdown.
+The breaker opens when a call has timed out, which a failover does not cause. While it is open,
+calls fail at once. Probes run on the client's loop and close it on the first response, so no
+call has to wait to find out.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import ParamSpec, TypeAlias, TypeVar
 
 from ..errors import NO_RESPONSE_ERRORS, CoterieError, Unavailable
@@ -33,19 +35,25 @@ PROBE_PAUSE_S = 0.1
 
 
 class Breaker:
-    """Guards the calls to `subject`. It reports a timeout to `on_timeout`, which should open it."""
+    """Guards the calls to `subject`.
+
+    A timeout opens it. If there is an `on_timeout`, that must do so instead. After `open_s` the
+    breaker closes without a response, and the next call waits in full.
+    """
 
     def __init__(
         self,
         channel: Channel,
         subject: str,
         probes: Sequence[Probe],
-        on_timeout: Callable[[str], None],
+        on_timeout: Callable[[str], None] | None = None,
+        open_s: float | None = None,
     ) -> None:
         self._impl, self._channel = self, channel  # for `blocking` and `on_loop`
         self._subject = subject
         self._probes = probes
-        self._on_timeout = on_timeout
+        self._on_timeout = on_timeout or self.open
+        self._open_s = open_s
         self._timed_out_s = TIMED_OUT * channel.driver.settings.timeout
         self.after_fork()
         forks.register(self)
@@ -56,40 +64,62 @@ class Breaker:
         self.cause: str | None = None
         """The error that opened the breaker, or None while it is closed."""
 
+    @property
+    def is_open(self) -> bool:
+        return self.cause is not None
+
     def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call `function`, or raise `Unavailable` if the breaker is open."""
+        """Do `check`, and call `function` as under `watch`, which would slow a near cache's hit."""
         if self.cause is not None:
-            self._refuse()
+            self.check()
         started = now()
         try:
             return function(*args, **kwargs)
         except NO_RESPONSE_ERRORS as error:
-            if now() - started >= self._timed_out_s:
+            if self._has_timed_out(started):
                 self._on_timeout(str(error))
             raise
 
-    def _refuse(self) -> None:
+    def check(self, grace: bool = True) -> None:
+        """Raise `Unavailable` if the breaker is open. With `grace`, first wait for new probes."""
         forks.check()
         while (cause := self.cause) is not None:
-            if now() >= self._opened_at + GRACE_S:
+            if not grace or now() >= self._opened_at + GRACE_S:
                 raise Unavailable(
                     f"{self._subject} is down, so the call was not sent. Calls resume when the "
                     f"cluster responds. The first error was: {cause}"
                 )
             time.sleep(0.005)
 
+    @contextlib.contextmanager
+    def watch(self, on_loop: bool = False) -> Iterator[None]:
+        """Open if the block times out. Pass `on_loop` if it runs on the client's loop."""
+        started = now()
+        try:
+            yield
+        except NO_RESPONSE_ERRORS as error:
+            if self._has_timed_out(started):
+                (self._start_probes if on_loop else self._on_timeout)(str(error))
+            raise
+
+    def _has_timed_out(self, started: float) -> bool:
+        return now() - started >= self._timed_out_s
+
     @on_loop()
     async def _open(self, cause: str) -> None:
+        self._start_probes(cause)
+
+    open = blocking(_open)
+
+    def _start_probes(self, cause: str) -> None:
         if self._probing is None:
             self._opened_at, self.cause = now(), cause
             self._probing = asyncio.create_task(self._close_on_response())
 
-    open = blocking(_open)
-
     async def _close_on_response(self) -> None:
         tasks = [asyncio.create_task(_until_response(probe)) for probe in self._probes]
         try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, timeout=self._open_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._probing = self.cause = None
             for task in tasks:

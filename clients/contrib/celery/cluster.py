@@ -8,15 +8,15 @@ from typing import Any
 
 from ....protocols.checking import is_valid_name
 from ....protocols.queue.messages import Declaration
-from ...cache.cache import Cache
+from ...cache.cache import AsyncCache, Cache
 from ...queues.queue import Queue
 from ...queues.requests import library_declaration
+from ..breaker import Breaker
 from ..names import valid_name
 from ..site import PerUrl, Site
 from ..urls import QUEUE_DEFAULTS
 from .announcements import Announcements
 from .clock import Stopwatch
-from .outage import Outage
 from .outbox import Outbox
 
 MAX_DELIVERIES = 20
@@ -25,6 +25,9 @@ a worker that stops releases its tasks uncounted."""
 RELEASED_MAX_DELIVERIES = 1_000_000
 """A stored value that stands for no limit. A queue that has it counts as not configured."""
 DIGEST_CHARACTERS = 64
+BREAKER_OPEN_S = 5.0
+"""Covers the retries and cleanup that follow a timeout. A later call waits in full again, because
+kombu sleeps for longer after each quick failure."""
 
 
 def stored_name(name: str, prefix: str = "") -> str:
@@ -45,6 +48,12 @@ def settings_in(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return as_on_rabbitmq | {name: arguments[name] for name in names}
 
 
+def _breaker_for(topology: Cache) -> Breaker:
+    channel = topology._channel
+    remote = AsyncCache(channel.driver, topology.name, 0, "linearizable", None)
+    return Breaker(channel, "the cluster", [lambda: remote.get("exchanges")], open_s=BREAKER_OPEN_S)
+
+
 class Cluster:
     """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
@@ -57,9 +66,9 @@ class Cluster:
         self.client = site.client
         self.encrypted = self.client._channel.driver.settings.keys is not None
         topology = self.cache("topology")
-        self.outage = Outage(self.client._channel, topology.name)
-        self.stopwatch = Stopwatch(topology, self.outage)
-        self.outbox = Outbox(self.client._channel, self.outage)
+        self.breaker = _breaker_for(topology)
+        self.stopwatch = Stopwatch(topology, self.breaker)
+        self.outbox = Outbox(self.client._channel, self.breaker)
         self.announcements = Announcements(self.client._channel)
         self.unprefixed = self
 

@@ -25,7 +25,7 @@ from ...queues.queue import AsyncQueue, Queue
 from ...runtime import forks, lifecycle
 from ...runtime.channel import Channel, on_loop
 from ...runtime.sync_api import blocking
-from .outage import Outage
+from ..breaker import Breaker
 
 logger = logging.getLogger("coterie.celery")
 
@@ -80,10 +80,10 @@ class _Lane:
 class Outbox:
     """One per client, so that the order holds across the connections of kombu's pool."""
 
-    def __init__(self, channel: Channel, outage: Outage) -> None:
+    def __init__(self, channel: Channel, breaker: Breaker) -> None:
         self._impl = self  # for `blocking`
         self._channel = channel
-        self._outage = outage
+        self._breaker = breaker
         self.after_fork()
         forks.register(self)
 
@@ -171,7 +171,7 @@ class Outbox:
         count_max = UNCONFIRMED_MAX
         while batch := self._next_batch(lane, count_max):
             try:
-                with self._outage.watch():
+                with self._breaker.watch(on_loop=True):
                     await lane.queue._put(tuple(one.row for one in batch), True, None, True)
             except Exception as error:
                 if isinstance(error, Full | TooLarge) and len(batch) > 1:

@@ -24,7 +24,7 @@ from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....bus.unpatched import os_rlock
 from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
-from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, Full, PermissionDenied, Unavailable
+from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, Full, PermissionDenied
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
@@ -44,7 +44,6 @@ from .deferred import TASKS, Deferred
 from .large_messages import LargeMessages, PartsMissing
 from .migration.unprefixed import MARK, Adoption, Mover
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
-from .outage import JUST_FAILED
 from .outbox import Outgoing
 from .retries import in_worker, put_in_all, undeclared
 from .routing.tables import Rows, memo
@@ -89,7 +88,7 @@ class Channel(virtual.Channel):
         self._options: TransportOptions = connection.options
         self._guard = connection.guard.calling
         self._pid = os.getpid()
-        self._settlements = Settlements(self._cluster.outage)
+        self._settlements = Settlements(self._cluster.breaker)
         parts = self._cluster.client._channel, connection.wakeup, self._settlements
         is_strict = self._options.has_priority_steps
         self._fetcher = Fetcher(*parts, no_ack=False, is_strict=is_strict)
@@ -277,8 +276,8 @@ class Channel(virtual.Channel):
         headers = message["headers"]
         transient = _is_transient(message)
         # A worker sends events for each task, from the thread that also handles its shutdown.
-        if transient and self._cluster.outage.ongoing and in_worker():
-            raise Unavailable(JUST_FAILED)
+        if transient and in_worker():
+            self._cluster.breaker.check(grace=False)
         put: Callable[[str, Any], None] = self._put
         if _is_expendable(message):
             put = self._put_later
@@ -541,11 +540,11 @@ class Channel(virtual.Channel):
         return self._unacked.start(tag)
 
     def _may_start(self, message: Message) -> bool:
-        outage = self._cluster.outage
-        if outage.ongoing:
+        breaker = self._cluster.breaker
+        if breaker.is_open:
             return message.may_start(wait=False)
         try:
-            with outage.watch():
+            with breaker.watch():
                 return message.may_start()
         except CoterieError as error:
             logger.warning("Returning %r, whose lease is in doubt: %s", message, error)
@@ -649,7 +648,7 @@ class Transport(virtual.Transport):
         self.cluster = self.site()
         self.topology = Topology(self.cluster)
         self.large_messages = LargeMessages(self.cluster)
-        self.guard = RetryGuard(self.client, self.cluster.outage)
+        self.guard = RetryGuard(self.client, self.cluster.breaker)
         with self.guard.connecting():
             self.topology.ping()
         self.subscriptions: deque[Fetcher] = deque()

@@ -9,8 +9,8 @@ from celery import Celery
 from celery.exceptions import TimeoutError as ResultTimeout
 from freezegun import freeze_time
 
+import coterie
 from coterie.bus import timers
-from coterie.clients.contrib.celery import outage
 from coterie.clients.contrib.celery.cluster import cluster_at
 from coterie.clients.contrib.django import CoterieCache
 
@@ -154,16 +154,19 @@ def test_a_freeze_does_not_end_a_timeout_early():
 
 @pytest.mark.timeout(30)
 def test_celery_keeps_real_time(cluster, name, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.cluster.BREAKER_OPEN_S", 2)
     url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{name}"
     app = Celery(broker=url, backend=url, set_as_current=False)
-    monkeypatch.setattr(outage, "REMEMBER_S", 0.05)
     with app, app.connection() as connection, freeze_time("2024-03-01"):
         with pytest.raises(ResultTimeout):
             app.AsyncResult("absent").get(timeout=0.05)
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.05)
-        cluster_at(url).outage.note()
-    until(lambda: not cluster_at(url).outage.ongoing, "the end of the outage")
+        nowhere = cluster_at(f"coterie://127.0.0.1:1/{name}")
+        nowhere.breaker.open("a timeout")
+        with pytest.raises(coterie.Unavailable, match="was not sent"):
+            nowhere.breaker.check()
+    until(lambda: not nowhere.breaker.is_open, "the breaker closes without a response")
 
 
 def test_the_django_cache_stores_frozen_dates(cluster, name):

@@ -20,7 +20,7 @@ from ....queues.message import Message
 from ....runtime.channel import Channel
 from ....runtime.loop_thread import LoopThread
 from ....runtime.sync_api import blocking
-from ..outage import Outage
+from ...breaker import Breaker
 
 logger = logging.getLogger("coterie.celery")
 
@@ -42,8 +42,8 @@ class Settlements:
     outage, so a late ack still prevents a repeat. If the process ends first, the lease expires.
     """
 
-    def __init__(self, outage: Outage) -> None:
-        self._outage = outage
+    def __init__(self, breaker: Breaker) -> None:
+        self._breaker = breaker
         self._pending: deque[tuple[Message, SettleRequest]] = deque()
         self._unsent: deque[tuple[Channel, SettleRequest]] = deque()
         self._is_held = False
@@ -96,10 +96,10 @@ class Settlements:
             self._collect()
             self._send()
             pending = list(self._pending)
-        if pending and not self._outage.ongoing:
+        if pending and not self._breaker.is_open:
             with contextlib.suppress(CoterieError):  # the client has closed
                 if not _Completion(pending[0][0]._channel).wait([call for _, call in pending]):
-                    self._outage.note()
+                    self._breaker.open("an acknowledgement was not confirmed in time")
             self._collect()
 
     def _send(self) -> None:

@@ -96,13 +96,13 @@ class Heartbeats:
 
     def stop(self, queue: str) -> None:
         """Have a queue's heartbeats stored in it again."""
-        outage = self._cluster.outage
+        breaker = self._cluster.breaker
         for listener, (its_queue, exchange) in list(self._listeners.items()):
             if its_queue == queue:
                 del self._listeners[listener]
                 listener.close()
-                if not outage.ongoing:
-                    with contextlib.suppress(CoterieError), outage.watch():
+                if not breaker.is_open:
+                    with contextlib.suppress(CoterieError), breaker.watch():
                         self._topology.unbind(queue, exchange, SUBSCRIBED)
 
     def deliver_ahead(self) -> bool:

@@ -2,7 +2,7 @@
 
 | kombu's loop | What ends it |
 |---|---|
-| A publish with a retry policy | The policy. After a timeout, each attempt is only a probe |
+| A publish with a retry policy | The policy. After a timeout, the breaker fails each attempt |
 | A transient message, which has no limit | `OperationalError` when kombu reconnects |
 | Opening the default channel | `max_retries`, which defaults to 0 after a failure |
 | `ensure_connection` | The caller, who wants to wait |
@@ -19,16 +19,16 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from ....errors import NO_RESPONSE_ERRORS
-from ..outage import Outage
+from ...breaker import Breaker
 from ..retries import in_worker
 
 
 class RetryGuard:
     """Its state is kept on the kombu connection, which gets a new transport when it reconnects."""
 
-    def __init__(self, connection: Any, outage: Outage) -> None:
+    def __init__(self, connection: Any, breaker: Breaker) -> None:
         self._connection = connection
-        self._outage = outage
+        self._breaker = breaker
 
     @contextlib.contextmanager
     def connecting(self) -> Iterator[None]:
@@ -47,9 +47,9 @@ class RetryGuard:
     def calling(self, *, transient: bool = False, probe: bool = True) -> Iterator[None]:
         """Wrap calls to the cluster. Control commands, events and Socket.IO are `transient`."""
         try:
-            with self._outage.watch():
-                if probe:
-                    self._outage.check()
+            if probe:
+                self._breaker.check()
+            with self._breaker.watch():
                 yield
         except NO_RESPONSE_ERRORS:
             self._connection._coterie_has_failed = True

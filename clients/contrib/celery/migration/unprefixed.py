@@ -87,7 +87,7 @@ class Adoption:
             return False
         if not any(map(self._may_move, self._source.peek(BATCH))):
             return False
-        settlements = Settlements(self._site.outage)
+        settlements = Settlements(self._site.breaker)
         with contextlib.closing(self._source.messages(auto_extend=True)) as messages:
             try:
                 batch = messages.get_many(BATCH, timeout=1)

@@ -10,8 +10,8 @@ from kombu.exceptions import OperationalError
 import coterie
 from coterie.clients.contrib.celery.cluster import cluster_at
 
+from support.breakers import wait_for_recovery
 from support.clusters import new_cluster
-from support.processes import until
 
 pytestmark = pytest.mark.slow
 socketio = pytest.importorskip("socketio")
@@ -92,7 +92,7 @@ def test_each_call_fails_after_one_timeout_and_works_after_the_outage(used, sepa
         assert max(seconds.values()) < 2 * TIMEOUT_S, seconds
         assert "giving up" in caplog.text
         for app in apps.values():
-            until(cluster_at(app.conf.broker_url).outage._responds, "the client reconnects")
+            wait_for_recovery(cluster_at(app.conf.broker_url))
         list(pool.map(use, CALLS))
         for app in apps.values():
             app.close()

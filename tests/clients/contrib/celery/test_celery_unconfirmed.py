@@ -18,8 +18,8 @@ from coterie.clients.contrib.celery import outbox, transport
 from coterie.clients.contrib.celery.cluster import cluster_at
 from coterie.clients.contrib.celery.outbox import PublishFailed
 
+from support.breakers import wait_for_recovery
 from support.clusters import new_cluster
-from support.processes import until
 
 UNCONFIRMED = {"confirm_publish": False}
 
@@ -205,7 +205,7 @@ def test_after_an_outage_each_task_is_stored_or_reported():
             with pytest.raises(PublishFailed) as raised:
                 send(app, [sent])
         nodes.restart(0)
-        until(cluster.outage._responds, "the client reconnects")
+        wait_for_recovery(cluster)
         stored, reported = take_ids(cluster.queue("celery")), set(map(int, raised.value.task_ids))
         assert stored == list(range(len(stored))) and {*stored, *reported} == set(range(sent))
         cluster.client.close()

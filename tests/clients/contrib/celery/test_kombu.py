@@ -67,18 +67,19 @@ def test_an_ack_is_stored_before_the_channel_closes(connection):
     assert connection.transport.cluster.queue("q").stats()["acked"] == 1
 
 
-def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection):
+def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection, monkeypatch):
     with connection.channel() as channel:
         settlements = channel._settlements
         stuck, done = (SimpleNamespace(completed=done, result=None) for done in (False, True))
         settlements._pending.extend([(None, stuck), (None, done), (None, done)])
-        connection.transport.cluster.outage.note()
+        monkeypatch.setattr(connection.transport.cluster.breaker, "cause", "a timeout")
         settlements.wait()
         assert settlements._pending.pop() == (None, stuck) and not settlements._pending
 
 
 @pytest.mark.slow
 def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.cluster.BREAKER_OPEN_S", 3600)
     names, got, timeouts = [f"q{n}" for n in range(4)], [], []
     with new_cluster(1) as nodes:
         connection = Connection(nodes.endpoints[0].replace("tcp", "coterie") + "?lease=3600")
@@ -102,13 +103,12 @@ def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
 
         nodes.kill(0)
         with monkeypatch.context() as patch:
-            patch.setattr("coterie.clients.contrib.celery.outage.REMEMBER_S", 3600)
             patch.setattr(Waiter, "wait", count_timeouts)
             for ack, reject, requeue in zip(got[:8], got[8:16], got[16:24], strict=True):
                 ack.ack()
                 reject.reject()
                 requeue.requeue()
-            with pytest.raises(coterie.Unavailable, match="just failed"):
+            with pytest.raises(coterie.Unavailable, match="was not sent"):
                 connection.Producer().publish("event", routing_key="e", delivery_mode=1)
             connection.Producer().publish("dropped", "worker.heartbeat", delivery_mode=1)
             connection.close()
