@@ -20,6 +20,7 @@ nav:
       - cache.md
       - pytest.md
   - Frameworks:
+      - workers.md
       - celery.md
       - dramatiq.md
       - taskiq.md
@@ -29,7 +30,6 @@ nav:
       - fastapi.md
       - flask.md
       - rate-limits.md
-      - urls.md
       - from-redis.md
   - Run it:
       - deployment.md
@@ -67,6 +67,7 @@ nav:
       - http.md
       - guarantees.md
       - compatibility.md
+      - upgrading.md
       - benchmarks.md
 validation:
   omitted_files: warn

@@ -138,7 +138,7 @@ class LockRoutes:
 
     @route("DELETE /lock/{name}", LockReleased, NAME, SESSION, TOKEN, errors=[404, 409])
     async def release(self, request: Request) -> Response:
-        """Release a lock."""
+        """Release a lock. Each request that got a shared lock needs its own release."""
         name, given = request.name, request.query
         if "session" not in given or "token" not in given:
             text = "session and token are required: DELETE /lock/NAME?session=…&token=…"

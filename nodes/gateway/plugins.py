@@ -59,7 +59,8 @@ class PluginRoutes:
         errors=[404, 409, 500],
     )
     async def call(self, request: Request) -> Response:
-        """Send an operation or query to a plugin. The body holds its fields."""
+        """Send an operation or query to a plugin. The body holds its fields. A refusal gets the
+        status of its Python error, 400 if it is MALFORMED, and otherwise 409."""
         plugin, kind = self._find(request.name, paths.name(request.message))
         message = plugin_json.decode(kind, request)
         key, wait_s, to_all = _options(plugin, message, request)

@@ -122,7 +122,7 @@ class QueueBatchRoutes:
 
     @route("POST /api/queue/put", Put, NAME, body=PutBody, errors=[409], is_batch=True)
     async def put(self, request: Request) -> Response:
-        """Enqueue all of the messages or none."""
+        """Enqueue all of the messages or none. A message with a key must be the only one."""
         queue = self._cluster.queue(name_in_query(request))
         messages = request.json(PutBody).messages
         rows = convert_rows("messages[{}]", messages, partial(_row, is_alone=len(messages) == 1))

@@ -1,5 +1,10 @@
 # mypy: allow-untyped-calls, disable-error-code="import-untyped"
-"""The Celery result backend, on a durable cache."""
+"""The Celery result backend, on a durable cache.
+
+A result's `get()` polls, so its `on_message` callback can miss a state that lasts under 50 ms.
+A topic announces finished tasks, which ends the wait sooner. A group's `get()` polls every
+`interval` seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,28 @@
-"""Checks the settings that a site brings from Redis. docs/celery.md lists them all."""
+"""Checks the settings that a site brings from Redis. docs/celery.md explains those in `APPLIED`.
+
+kombu and Celery apply these as on Redis: `body_encoding`, `max_retries`, `interval_start`,
+`interval_step`, `interval_max`, `connect_retries_timeout`, `errback`, `callback`, `result_expires`,
+`result_chord_ordered`, `result_chord_expires`, `result_failure_expires` and `result_compression`.
+
+The others are ignored. Each item begins with the reason:
+
+- Workers extend their leases: `visibility_timeout`, `ack_emulation`, `unacked_key`,
+  `unacked_index_key`, `unacked_mutex_key`, `unacked_mutex_expire`, `unacked_restore_limit`,
+  `unacked_restore_interval`, `unacked_restore_throttle`.
+- The cluster pushes messages and results: `sep`, `fanout_prefix`, `fanout_patterns`,
+  `polling_interval`, `brpop_timeout`, `result_chord_join_timeout`.
+- The client manages its connections: `socket_timeout`, `socket_connect_timeout`,
+  `retry_on_timeout`, `redis_socket_timeout`, `redis_socket_connect_timeout`,
+  `redis_retry_on_timeout`, `retry_policy`, `additional_connection_errors`, `max_connections`,
+  `socket_keepalive`, `socket_keepalive_options`, `health_check_interval`, `client_name`,
+  `redis_max_connections`, `redis_socket_keepalive`, `redis_backend_health_check_interval`,
+  `redis_client_name`, `master_name`, `min_other_sentinels`, `sentinel_kwargs`,
+  `sentinel_fanout_compat`.
+- The URL and key file replace them: `redis_host`, `redis_port`, `redis_db`, `redis_username`,
+  `redis_password`, `credential_provider`, `redis_backend_credential_provider`,
+  `reauth_check_interval`.
+- Celery ignores it on any broker but Redis: `worker_disable_prefetch`.
+"""
 
 from __future__ import annotations
 

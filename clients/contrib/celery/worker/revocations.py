@@ -7,6 +7,9 @@ discards it, which also tells its chord.
 Some tasks have no key: those of release 0.8, those whose publish is not confirmed, and the second
 of two with one id. Only reading the delayed messages finds them. So a worker reads a long queue at
 its start and every `REPEAT_S`, and at a revocation only if it has seen such a task there.
+
+Workers forget a revocation after `CELERY_WORKER_REVOKE_EXPIRES`, so a task that they have not found
+by then can still run.
 """
 
 from __future__ import annotations

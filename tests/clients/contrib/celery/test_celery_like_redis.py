@@ -18,6 +18,7 @@ from kombu.transport import redis as redis_transport
 from kombu.utils.encoding import bytes_to_str
 from redis.connection import URL_QUERY_ARGUMENT_PARSERS
 
+from coterie.clients.contrib.celery import options as celery_options
 from coterie.clients.contrib.celery.cluster import cluster_at
 
 from support.clusters import new_cluster
@@ -346,12 +347,12 @@ def redis_options():
     return names | set(re.findall(r"'(\w+)' in transport_opts", inspect.getsource(Connection)))
 
 
-def test_the_guide_lists_every_option_of_redis(root):
+def test_the_guide_or_the_module_lists_every_option_of_redis(root):
     guide = (root / "docs/celery.md").read_text()
     section = guide.partition("\n## Redis options\n")[2].partition("\n## ")[0]
     names = redis_options()
     assert {"global_keyprefix", "polling_interval", "redis_db", "max_retries"} < names
-    assert names - set(re.findall(r"`(\w+)`", section)) == set()
+    assert names - set(re.findall(r"`(\w+)`", section + celery_options.__doc__)) == set()
 
 
 @pytest.mark.parametrize("name", [*URL_QUERY_ARGUMENT_PARSERS, "ssl_cert_reqs", "virtual_host"])
