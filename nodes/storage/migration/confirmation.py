@@ -33,7 +33,7 @@ class UpgradeUnconfirmed(Exception):
             " Nothing was changed. If the other nodes run 0.8, start this one with 0.8 again, run"
             " 'coterie upgrade finish', and then upgrade it. Otherwise save a backup with the"
             " release that ran it, stop all nodes, and start each with --finish-upgrade, which"
-            " cannot be undone. See docs/compatibility.md"
+            " cannot be undone. See docs/upgrading.md"
         )
 
 
