@@ -17,6 +17,7 @@ from collections.abc import (
     KeysView,
     Mapping,
     MutableMapping,
+    Sequence,
     ValuesView,
 )
 from itertools import chain
@@ -25,7 +26,7 @@ from typing import Any, TypeVar, overload
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
-from ...protocols.mesi.cacher.eviction import Line, LruCache
+from ...protocols.mesi.cacher.eviction import COHERENCE, Line, LruCache
 from ...protocols.plugin import Failure
 from ..arguments import (
     Duration,
@@ -49,11 +50,12 @@ from ..core.cache.plugin import (
     partition_key,
 )
 from ..core.core import Call
-from ..errors import Indeterminate, Unavailable, expect, result_of
+from ..errors import Full, Indeterminate, TooLarge, Unavailable, expect, result_of
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .bulk_writes import FEW_KEYS, Many, split
 from .heads import heads_of_caller
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
@@ -65,6 +67,8 @@ from .requests import (
     all_written,
     broadcast,
     first_failure,
+    partitions,
+    parts,
     request_all,
     ttl_us,
 )
@@ -75,7 +79,7 @@ from .write_backs import WriteBacks
 T = TypeVar("T")
 ABSENT = object()
 KEYS_AT_ONCE = 5_000
-"""Keys of a batch that are looked up without letting the loop run."""
+"""Keys of a batch that are looked up or routed without letting the loop run."""
 STEP_S = 0.005
 """How long a batch is encoded or decoded without letting the loop run."""
 MANY_AT_ONCE = 5
@@ -123,6 +127,8 @@ class AsyncCache(Named):
             raise ValueError("write_back=True needs a near cache to write to; pass near=N")
         self.name = name
         self._write_back = write_back
+        self._singly_max = math.inf if write_back else FEW_KEYS
+        """A batch of more keys is sent as bulk writes. Those are never local."""
         self._lost = channel.driver.state(WriteBacks).lost
         self._dirty: DirtyLines | None = None
         self._channel = channel
@@ -204,15 +210,23 @@ class AsyncCache(Named):
         for key in distinct:
             if not isinstance(key, str):  # The node checks the rest, at less cost.
                 check_string("a cache key", key, "use coterie.key()")
-        values = await self._get_step(distinct[:KEYS_AT_ONCE])
-        for start in range(KEYS_AT_ONCE, len(distinct), KEYS_AT_ONCE):
-            await self._let_timers_run()
-            values.update(await self._get_step(distinct[start : start + KEYS_AT_ONCE]))
+        # The last keys would evict any others from the near cache, so those pass it by.
+        far = 0 if self._write_back else max(0, len(distinct) - self._near_lines())
+        values: dict[str, Any] = {}
+        for run, is_near in (distinct[:far], False), (distinct[far:], True):
+            for start in range(0, len(run), KEYS_AT_ONCE):
+                if start:
+                    await self._let_timers_run()
+                values |= await self._get_step(run[start : start + KEYS_AT_ONCE], is_near)
         return values
 
-    async def _get_step(self, keys: list[str]) -> dict[str, Any]:
+    def _near_lines(self) -> int:
+        """The size of the near cache, which the caches of one name share."""
+        return self._near if self._lru is None else max(self._near, self._lru.capacity)
+
+    async def _get_step(self, keys: list[str], is_near: bool) -> dict[str, Any]:
         lines: dict[str, Any] = dict.fromkeys(keys)
-        if self._near:
+        if is_near:
             lines = dict(zip(lines, await self._lines(keys), strict=True))
         else:
             await self._read_into(lines)
@@ -267,12 +281,10 @@ class AsyncCache(Named):
         If some writes fail, the first error is raised with a note that names their keys.
         """
         check_mapping("the argument of set_many", mapping)
-        dumps = self._encoder.dumps
-        sets = await self._map(
-            lambda item: mesi.Set(self.name, item[0], dumps(item[1]), ttl_us(ttl)),
-            list(mapping.items()),
-        )
-        await self._write_all(sets)
+        heads, items = heads_of_caller(), dict(mapping.items())
+        ttls_us = (ttl_us(ttl),) * len(items) if items else ()
+        values = await self._map(self._encoder.dumps, list(items.values()))
+        await self._write_many(mesi.SetMany(self.name, tuple(items), tuple(values), ttls_us), heads)
 
     async def add(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
         """Store a value only if the key is absent. Return whether it was stored."""
@@ -340,11 +352,8 @@ class AsyncCache(Named):
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
         check_many("delete_many", "keys", keys)
-        deletes = await self._map(
-            lambda key: mesi.Delete(self.name, key), list(dict.fromkeys(keys))
-        )
-        results = await self._write_all(deletes)
-        return sum(result.done for result in results)
+        heads = heads_of_caller()
+        return await self._write_many(mesi.DeleteMany(self.name, tuple(dict.fromkeys(keys))), heads)
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete the keys that start with `prefix`, a page at a time, and return their count.
@@ -497,6 +506,8 @@ class AsyncCache(Named):
         self._lru = lru  # last: other threads take it to mean that `_hit` is set
 
     def _write_call(self, operation: Any) -> Call:
+        if type(operation) in mesi.BULK:  # The home invalidates this client's lines too.
+            return Call(PLUGIN, operation, key=partition_key((self.name, operation.keys[0])))
         check_name(operation.key, "cache key")
         name = (self.name, operation.key)
         if self._write_back:
@@ -536,24 +547,55 @@ class AsyncCache(Named):
             raise error
         return expect(result, kind)
 
-    async def _write_all(self, operations: list[Any]) -> list[Any]:
-        heads = heads_of_caller()
-        calls = await self._map(self._write_call, operations)
+    async def _write_many(self, many: Many, heads: dict[str, bytes] | None = None) -> int:
+        """Write any number of keys of any partitions, as `_write_all` does."""
+        if len(many.keys) <= self._singly_max:
+            return await self._write_all(many.singles(), heads)
+        count, places = len(await partitions(self._channel)), range(len(many.keys))
+        writes: list[Any] = []
+        for start in places[::KEYS_AT_ONCE]:
+            if start:
+                await self._let_timers_run()
+            writes += split(many, places[start : start + KEYS_AT_ONCE], count)
+        written = await self._write_all(writes, heads)
+        if self._bounded and self._lru is not None:
+            await self._drop_lines(many.keys)
+        return written
+
+    @on_loop()
+    async def _drop_lines(self, keys: Iterable[str]) -> None:
+        """No home invalidates the lines of bounded reads, but a client reads its own writes."""
+        assert self._lru is not None
+        for key in keys:
+            self._lru.drop((self.name, key), COHERENCE)
+
+    async def _write_all(self, writes: list[Any], heads: dict[str, bytes] | None = None) -> int:
+        """Send writes together, and return for how many keys they took effect.
+
+        `heads` gets the heads that they replaced. The first failure is raised once all have ended.
+        """
+        ended: list[tuple[Any, Any]] = []
+        while writes:
+            calls = await self._write_calls(writes)
+            results = await request_all(self._channel, calls)
+            sent, writes = writes, []
+            for write, call, result in zip(sent, calls, results, strict=True):
+                if _is_lost_set(write, call.result):
+                    writes += [mesi.Delete(self.name, key) for key in _keys_of(write)]
+                elif type(write) is mesi.SetMany and isinstance(result, Full | TooLarge):
+                    writes += write.singles()  # It stored nothing, but some of its keys may fit.
+                else:
+                    ended.append((write, result))
+        return _count_written(ended, {} if heads is None else heads)
+
+    async def _write_calls(self, writes: list[Any]) -> list[Call]:
+        """Build the calls, and prepare the cache for them."""
+        calls = await self._map(self._write_call, writes)
         if self._wanted:
             await self._declare(self._wanted, writing=True)
         if self._near and self._near_is_closed():
             await self._open_near()
-        results = await request_all(self._channel, calls)
-        lost = [n for n, call in enumerate(calls) if _is_lost_set(operations[n], call.result)]
-        if lost:
-            deletes = [self._write_call(mesi.Delete(self.name, operations[n].key)) for n in lost]
-            for n, result in zip(lost, await request_all(self._channel, deletes), strict=True):
-                results[n] = result
-        for operation, result in zip(operations, results, strict=True):
-            if type(result) is mesi.Written and result.head is not None:
-                heads[operation.key] = result.head
-        all_written((operation.key for operation in operations), results)
-        return results
+        return calls
 
     def value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
         """Low level: decode a line, or return `default` if it is absent."""
@@ -611,10 +653,17 @@ class AsyncCache(Named):
         renewed = await self._renew_leases(keys)
         found = [renewed.get(key) or self._lookup(key) for key in keys]
         missed = [one for one in found if isinstance(one, Call)]
-        fetched = iter(await request_all(self._channel, missed))
-        return [
-            expect(next(fetched), mesi.Entry) if isinstance(one, Call) else one for one in found
-        ]
+        fetched = iter(await self._read_all(missed, mesi.Entry))
+        return [next(fetched) if isinstance(one, Call) else one for one in found]
+
+    async def _read_all(
+        self, calls: Sequence[Call], kind: type[T], at_once: int = AT_ONCE
+    ) -> list[T]:
+        """Return the results of reads. It stops at a failure, so an outage costs one timeout."""
+        results: list[T] = []
+        for part in parts(calls, at_once):
+            results += [expect(one, kind) for one in await request_all(self._channel, part)]
+        return results
 
     async def _renew_leases(self, keys: list[str]) -> dict[str, mesi.Entry]:
         """Read one key of each expired lease. That renews it, and makes the other keys hits."""
@@ -629,7 +678,7 @@ class AsyncCache(Named):
         if not expired:
             return {}
         calls = [near_read((self.name, key), False) for key in expired.values()]
-        entries = [expect(one, mesi.Entry) for one in await request_all(self._channel, calls)]
+        entries = await self._read_all(calls, mesi.Entry)
         return dict(zip(expired.values(), entries, strict=True))
 
     def _read_call(self, key: str) -> Call:
@@ -641,10 +690,9 @@ class AsyncCache(Named):
         plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         build = plugin.home_read_many if plugin else node_read_many
         calls: list[Any] = build(self.name, list(lines), self._bounded)
-        results = await request_all(self._channel, calls, MANY_AT_ONCE)
+        results = await self._read_all(calls, mesi.Entries, MANY_AT_ONCE)
         for call, result in zip(calls, results, strict=True):
-            entries = expect(result, mesi.Entries).entries
-            lines.update(zip(call.operation.keys, entries, strict=True))
+            lines.update(zip(call.operation.keys, result.entries, strict=True))
         if all(lines.values()):
             return
         omitted = [key for key, entry in lines.items() if entry is None]
@@ -653,9 +701,8 @@ class AsyncCache(Named):
         step = (len(lines) - len(omitted)) // len(calls) or AT_ONCE
         for start in range(0, len(omitted), step):
             keys = omitted[start : start + step]
-            results = await request_all(self._channel, [self._read_call(key) for key in keys])
-            for key, result in zip(keys, results, strict=True):
-                lines[key] = expect(result, mesi.Entry)
+            entries = await self._read_all([self._read_call(key) for key in keys], mesi.Entry)
+            lines.update(zip(keys, entries, strict=True))
 
 
 async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
@@ -664,11 +711,34 @@ async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
             yield key
 
 
+def _keys_of(write: Any) -> tuple[str, ...]:
+    return tuple(write.keys) if type(write) in mesi.BULK else (write.key,)
+
+
+def _count_written(ended: list[tuple[Any, Any]], heads: dict[str, bytes]) -> int:
+    """Note the heads of (write, result) pairs, and count their keys or raise the first failure."""
+    count, has_failed = 0, False
+    for write, result in ended:
+        if type(result) is mesi.WrittenMany:
+            count += result.count
+            heads.update(result.heads)
+        elif type(result) is mesi.Written:
+            count += result.done
+            if result.head is not None:
+                heads[write.key] = result.head
+        else:
+            has_failed = True
+    if has_failed:
+        by_key = {key: result for write, result in ended for key in _keys_of(write)}
+        all_written(by_key, by_key.values())
+    return count
+
+
 def _is_lost_set(operation: object, result: object) -> bool:
     """Whether a volatile `Set` may have been applied by a home that is gone. Repeating it could
     bring back an overwritten value, so it is completed as a deletion: stored, then lost."""
     return (
-        type(operation) is mesi.Set
+        type(operation) in (mesi.Set, mesi.SetMany)
         and type(result) is Failure
         and mesi.HOME_CHANGED in result.detail
     )

@@ -24,6 +24,8 @@ TTL_MAX_S = 10 * 365 * 86_400.0
 AT_ONCE = 1_000
 BYTES_AT_ONCE = 8 * 1024 * 1024
 """Limits on one call's operations and value bytes in the core, so that other calls get a turn."""
+KEYS_PER_CALL = 8
+"""So many keys of a bulk write count as one more operation."""
 LISTED_AT_ONCE = 64
 """The partitions of which a listing holds a page."""
 
@@ -146,13 +148,18 @@ async def broadcast(channel: Channel, operation: Message) -> list[Any]:
 def parts(calls: Sequence[Call], at_once: int) -> Iterator[list[Call]]:
     """Split calls into batches within the in-flight limits."""
     part: list[Call] = []
-    size = 0
+    count = size = 0
     for call in calls:
-        if len(part) == at_once or size >= BYTES_AT_ONCE:
+        if count >= at_once or size >= BYTES_AT_ONCE:
             yield part
-            part, size = [], 0
+            part, count, size = [], 0, 0
         part.append(call)
-        size += len(getattr(call.operation, "value", None) or b"")
+        operation: Any = call.operation
+        count += 1
+        size += len(getattr(operation, "value", None) or b"")
+        if type(operation) in mesi.BULK:
+            count += len(operation.keys) // KEYS_PER_CALL
+            size += sum(map(len, getattr(operation, "values", ())))
     if part:
         yield part
 

@@ -16,7 +16,7 @@ from ...clients.core.cache.plugin import CacheClientPlugin, node_read
 from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
 from ...protocols.allowances import Allowance
 from ...protocols.errors import Code
-from ...protocols.mesi.messages import Entries, Entry, Set, Written
+from ...protocols.mesi.messages import Entries, Entry, Set, SetMany, Written
 from ...protocols.mesi.state.machine import INTEGER_MAX
 from ...protocols.mesi.state.table import memory_needed
 from ...protocols.mesi.validation import VALUE_BYTES_MAX
@@ -30,7 +30,7 @@ from .routing import Request, Response, route
 
 READ_BYTES_MAX = 4 << 20
 WRITE_BYTES = 2 << 10
-"""What the write of one key counts for in its window. Each is a call, however short its row."""
+"""What the write of one key counts for in its window. It may be a call, however short its row."""
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 Ttl = Annotated[float, msgspec.Meta(gt=0, le=TTL_MAX_S)]
@@ -183,8 +183,11 @@ async def _write(cache: AsyncCache, rows: list[Set]) -> Response:
         await cache._write(largest, Written)
     except TooLarge as error:
         raise invalid_field(f"entries[{rows.index(largest)}]", error) from None
+    rest = [row for row in latest.values() if row is not largest]
+    keys, values = tuple([row.key for row in rest]), tuple([row.value for row in rest])
+    ttls_us = tuple([row.ttl_us for row in rest])
     try:
-        await cache._write_all([row for row in latest.values() if row is not largest])
+        await cache._write_many(SetMany(cache.name, keys, values, ttls_us))
     except CoterieError as error:
         raise Indeterminate(f"only some keys were written; repeat the request: {error}") from None
     return Response(Affected(len(latest)))

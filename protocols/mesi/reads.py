@@ -32,6 +32,9 @@ WAVE_GROWTH = 8
 RENEW_S = 0.8 * ROUND_S
 """While reads arrive, homes start a read round this often, so that no read waits for one."""
 
+WAITING_MAX = 1_000
+"""`GetMany` requests that wait for read rounds. Further ones go to the cacher."""
+
 _NOT_HOME = Failure(Code.NOT_LEADER, "this node cannot serve the key as its home; send a Read")
 _FRAME_FULL = Failure(Code.BUSY, "the responses to this frame are too large; retry", (OVERLOADED,))
 _BAD_GROUPS = Failure(Code.MALFORMED, f"send at most {READS_MAX} keys, and one group for each")
@@ -207,6 +210,7 @@ class HomeReads:
         port: Port,
         homes: Mapping[GroupId, Home],
         fallback: CacherReads,
+        replies: Replies,
         output: Allowance,
         is_external: bool = False,
     ) -> None:
@@ -221,6 +225,8 @@ class HomeReads:
         self._homes = {} if is_external else homes
         self._all_homes = homes
         self._fallback = fallback
+        self._replies = replies
+        self._waiting = 0
         self._clock = self._renew_at = 0.0
 
     def begin_frame(self) -> None:
@@ -250,13 +256,39 @@ class HomeReads:
         return entry
 
     def get_many(self, request: Request, position: int, get: GetMany) -> Result | None:
+        """As `get`. It waits for the read rounds of homes whose confirmation has lapsed, because
+        that costs far less than a fetch of each key."""
         if not len(get.keys) == len(get.groups) <= READS_MAX:
             return _BAD_GROUPS
+        if self._clock >= self._renew_at:
+            self._renew()
+        lapsed = [
+            home
+            for group, home in self._homes.items()
+            if self._clock >= home.until and home.serving and group in get.groups
+        ]
+        if not lapsed or self._waiting >= WAITING_MAX:
+            return self._read_many(request, position, get)
+        unconfirmed = len(lapsed)
+
+        def on_round(confirmed: bool) -> None:
+            nonlocal unconfirmed
+            unconfirmed -= 1
+            if not unconfirmed:  # After a failed round, `read_now` still leaves keys to the cacher.
+                self._waiting -= 1
+                self.begin_frame()
+                if (result := self._read_many(request, position, get)) is not None:
+                    self._replies.add(request, position, result)
+
+        self._waiting += 1
+        for home in lapsed:
+            home.read_barrier(on_round)
+        return None
+
+    def _read_many(self, request: Request, position: int, get: GetMany) -> Result | None:
         if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self._output.limit:
             return _FRAME_FULL
         homes, cache, clock = self._homes, get.cache, self._clock
-        if clock >= self._renew_at:
-            self._renew()
         entries: list[Entry | None] = []
         size = unread = 0
         for key, group in zip(get.keys, get.groups, strict=True):

@@ -8,9 +8,11 @@ from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..plugin import Failure
 from .messages import (
+    BULK,
     READS_MAX,
     Clear,
     Configure,
+    DeleteMany,
     DeleteSettings,
     GetMany,
     GetSettings,
@@ -18,6 +20,7 @@ from .messages import (
     ListKeys,
     NearRequest,
     ReadMany,
+    SetMany,
     Size,
 )
 
@@ -29,6 +32,9 @@ _UNSUPPORTED = Failure(Code.MALFORMED, "a cache partition does not support this 
 _BAD_TTL = Failure(Code.MALFORMED, "ttl must be between 0 (no expiry) and 10 years")
 _BAD_LIMIT = Failure(Code.MALFORMED, "max_bytes must be 0, or leave a share for each partition")
 _TOO_MANY = Failure(Code.MALFORMED, f"ask for at most {READS_MAX} keys at once")
+_BAD_KEYS = Failure(Code.MALFORMED, f"write 1 to {READS_MAX} distinct keys at once")
+_BAD_ROWS = Failure(Code.MALFORMED, "give one value and one ttl for each key")
+_TOO_MUCH = Failure(Code.TOO_LARGE, "the values together exceed 1 MiB; write fewer at once")
 
 
 def validate(operation: Any) -> Failure | None:
@@ -53,6 +59,8 @@ def validate(operation: Any) -> Failure | None:
         if len(operation.keys) > READS_MAX:
             return _TOO_MANY
         return None if all(map(is_valid_name, operation.keys)) else BAD_NAME
+    if kind in BULK:
+        return _validate_bulk(operation)
     if not is_valid_name(operation.key):
         return BAD_NAME
     if len(getattr(operation, "value", b"")) > VALUE_BYTES_MAX:
@@ -60,3 +68,19 @@ def validate(operation: Any) -> Failure | None:
     if not 0 <= getattr(operation, "ttl_us", 0) <= TTL_MAX_US:
         return _BAD_TTL
     return None
+
+
+def _validate_bulk(write: SetMany | DeleteMany) -> Failure | None:
+    keys = write.keys
+    # A key that is named twice would wait for itself.
+    if not 0 < len(keys) <= READS_MAX or len(set(keys)) < len(keys):
+        return _BAD_KEYS
+    if not all(map(is_valid_name, keys)):
+        return BAD_NAME
+    if isinstance(write, DeleteMany):
+        return None
+    if not len(keys) == len(write.values) == len(write.ttls_us):
+        return _BAD_ROWS
+    if sum(map(len, write.values)) > VALUE_BYTES_MAX:
+        return _TOO_MUCH
+    return None if min(write.ttls_us) >= 0 and max(write.ttls_us) <= TTL_MAX_US else _BAD_TTL

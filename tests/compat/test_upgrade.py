@@ -164,7 +164,8 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
 
 
 @NEEDED
-def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
+def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.clients.cache.cache.FEW_KEYS", 60)  # As the release's clients.
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for installation in (old, new):

@@ -128,6 +128,8 @@ FIELDS = {
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
     (queue.ConfigureSettings, "settings"): some_settings, "reset": one_of((), ("max_length",)),
     "declaration": lambda world: queue.Declaration(some_settings(world), some_settings(world)),
+    "keys": lambda world: tuple(world.random.sample("abc", 2)), "ttls_us": one_of((0, SECOND)),
+    (mesi.SetMany, "values"): one_of((b"1", b"x"), (b"1", b"x" * 200)),
     (queue.Put, "expects"): one_of(0, 0, 0, 0, 2),
     (queue.Put, "key"): one_of("", "", "a"), "schedule": any_schedule,
     (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),

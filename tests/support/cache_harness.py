@@ -24,10 +24,12 @@ from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.memory import Memory
 from coterie.protocols.mesi.messages import (
+    BULK,
     Clear,
     Cleared,
     Configure,
     Delete,
+    DeleteMany,
     Entry,
     HandoverAck,
     Invalidate,
@@ -40,9 +42,11 @@ from coterie.protocols.mesi.messages import (
     NearResponse,
     Owned,
     Resolve,
+    ResolveMany,
     Set,
     WriteBack,
     Written,
+    WrittenMany,
 )
 from coterie.protocols.mesi.renewals import Renewals
 from coterie.protocols.mesi.replies import Replies
@@ -85,8 +89,16 @@ class Log:
                 if isinstance(operation, Clear | Delete) or (resolved and operation.value is None):
                     name = (operation.cache, getattr(operation, "key", ""))
                     self.gone[name] = moment.number
+                if isinstance(result := self.responses[key], WrittenMany):
+                    self._note_bulk_deletion(operation, result.version)
             results.append(self.responses[key])
         return results
+
+    def _note_bulk_deletion(self, operation: Any, first: int) -> None:
+        keys = operation.keys if isinstance(operation, DeleteMany) else ()
+        if isinstance(operation, ResolveMany):
+            keys = [row.key for row in operation.rows if row.value is None]
+        self.gone.update(((operation.cache, key), n) for n, key in enumerate(keys, first))
 
 
 UNSURE = Failure(Code.STORE_UNSURE, "the store did not answer")
@@ -235,8 +247,8 @@ class CacheHarness:
         """The highest version observed, by name."""
         self.dirty_until = 0.0
         """A local write counts as half a version, which readers must see until this time."""
-        self.known_before: dict[tuple[int, int], int] = {}
-        """The same when a write began: it must get a higher one."""
+        self.known_before: dict[tuple[int, int], list[int]] = {}
+        """The same for each key of a write, when it began: it must get a higher one."""
         self.reads: list[tuple[Any, int, str]] = []
         """Reads that ended: who, version, state."""
         self.results: dict[tuple[int, int], Result] = {}
@@ -389,8 +401,8 @@ class CacheHarness:
         self.pending[client, sequence] = operation
         if self.volatile:
             self.first_terms[client, sequence] = self.term
-        name = (CACHE, getattr(operation, "key", ""))
-        self.known_before[client, sequence] = self.known.get(name, 0)
+        keys = operation.keys if type(operation) in BULK else [getattr(operation, "key", "")]
+        self.known_before[client, sequence] = [self.known.get((CACHE, key), 0) for key in keys]
         self.send(f"home{self.term}", ("request", client, sequence, operation))
 
     def set(self, value: bytes, sequence: int, key: str = "k", client: int = 99) -> None:
@@ -639,9 +651,18 @@ class CacheHarness:
         if isinstance(result, Cleared):
             for name in self.known:
                 self.known[name] = max(self.known[name], result.version)
+        elif isinstance(result, WrittenMany):
+            is_repeated = self.results.get((client, sequence), result).version != result.version
+            if is_repeated and type(operation) is not DeleteMany:
+                raise Stale("a write was applied twice")
+            befores = zip(operation.keys, self.known_before[client, sequence], strict=True)
+            for version, (key, before) in enumerate(befores, result.version):
+                if version <= before:
+                    raise Stale(f"a write got version {version} after {before} was told")
+                self.known[CACHE, key] = max(self.known.get((CACHE, key), 0), version)
         elif isinstance(result, Written | Owned):
             name = (operation.cache, operation.key)
-            before = self.known_before[client, sequence]
+            [before] = self.known_before[client, sequence]
             if (
                 self.volatile
                 and self.results.get((client, sequence), result).version != result.version
@@ -700,6 +721,15 @@ class CacheHarness:
             self._check_recorded(one)
             if self.store is not None:
                 self._check_stored(one)
+
+    def check_progress(self) -> None:
+        """Unfinished writes wait for something other than each other."""
+        home = self.peek_home(self.term)
+        port, batches = home.port, home.writes.batches.values()
+        if self.store is not None or port.proposals or port.reads:
+            return
+        if batches and not any(one.invalidation and one.invalidation.owing for one in batches):
+            raise Stale(f"the writes of {list(home.writes.batches)} wait for each other")
 
     def _check_stored(self, one: Reader) -> None:
         """What is read under the present home is what the store has, unless it is being written."""

@@ -113,6 +113,7 @@ class OutgoingHandover:
             count += 1 + len(one.responses)
             values = (getattr(result, "value", None) for result in one.responses.values())
             size += sum(len(value) for value in values if type(value) is bytes)
+            count += sum(len(getattr(result, "heads", ())) for result in one.responses.values())
             if count > RESULTS_MAX or size > RESULT_BYTES_MAX:
                 return None
             windows.append((one.client, one.done_below, one.last_not_after_us, one.responses))

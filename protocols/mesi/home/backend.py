@@ -21,7 +21,17 @@ from ...plugin import (
     Result,
     leader_command,
 )
-from ..messages import Cleared, Incremented, ListKeys, Name, Set, Taken, WriteBack, Written
+from ..messages import (
+    Cleared,
+    Incremented,
+    ListKeys,
+    Name,
+    Set,
+    Taken,
+    WriteBack,
+    Written,
+    WrittenMany,
+)
 from ..state.machine import CacheMachine
 from ..state.table import Row
 from .directory import Route
@@ -29,7 +39,7 @@ from .directory import Route
 RETRY_S = 0.1
 
 decode_result: Callable[[bytes], Result] = msgspec.msgpack.Decoder(
-    Written | Incremented | Taken | Cleared
+    Written | WrittenMany | Incremented | Taken | Cleared
 ).decode
 """Reads what an idempotency key keeps of a write."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -24,6 +24,7 @@ from ..messages import (
     ListCaches,
     Name,
     Set,
+    SetMany,
     Settings,
     VolatileRoom,
 )
@@ -167,11 +168,10 @@ class Router(Backend):
 
     def _admit(self, write: Write) -> Failure | None:
         """Set aside the memory that a durable write may add, or return why it is refused."""
-        if type(write.operation) not in (Set, Add, Cas, Increment):
+        if type(write.operation) not in (Set, SetMany, Add, Cas, Increment):
             return None
-        (cache, key), value = write.name, getattr(write.operation, "value", b"")
-        row = self._machine.lookup(write.name)
-        more = memory_needed(key, value) if row is None else len(value) - len(row.value)
+        cache = write.name[0]
+        more, replaced = self._growth(write.operation)
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
         if more <= 0 or (table is not None and 0 < share < table.memory + more):
             return None  # It replaces or evicts as much as it adds.
@@ -180,13 +180,26 @@ class Router(Backend):
             return None
         refusal = self._quotas.admit(write.request, cache, more)
         if refusal is not None:
-            replaced = 0 if row is None else memory_needed(key, row.value)
             may_evict = refusal.code is Code.FULL and self._ceilings.admit(cache, more, replaced)
             return None if may_evict else refusal
         self._admitted[write.identity] = cache, more
         if repeat:
             self._admitted_keys[repeat] = None
         return None
+
+    def _growth(self, write: Any) -> tuple[int, int]:
+        """The memory that a write may add, and that of the rows which it replaces."""
+        rows: Iterable[tuple[str, bytes]]
+        if type(write) is SetMany:
+            rows = zip(write.keys, write.values, strict=True)
+        else:
+            rows = ((write.key, getattr(write, "value", b"")),)
+        needed = replaced = 0
+        for key, value in rows:
+            needed += memory_needed(key, value)
+            if (row := self._machine.lookup((write.cache, key))) is not None:
+                replaced += memory_needed(key, row.value)
+        return needed - replaced, replaced
 
     def written(self, writes: Sequence[Write]) -> None:
         for write in writes if self._admitted else ():

@@ -26,10 +26,13 @@ from ...replica.idempotency import RecordTable, has_failed
 from ...replica.replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
 from ..memory import Memory
 from ..messages import (
+    BULK,
     HOME_CHANGED,
+    READS_MAX,
     VALUES_LOST,
     Clear,
     Delete,
+    DeleteMany,
     Expire,
     Name,
     Reserve,
@@ -50,7 +53,7 @@ from .backend import (
 )
 
 BLOCK = 1 << 20
-"""Versions reserved by one log entry."""
+"""Versions reserved by one log entry. It adds those of a bulk write that begins with the last."""
 
 EXPIRIES_MAX = 1_000
 EXPIRY_PERIOD_US = 100_000
@@ -194,7 +197,7 @@ class VolatileBackend(Backend):
         if result is not None:
             return result
         kind = type(operation)
-        if not self._knows_term_of(request) and kind not in (Delete, Clear):
+        if not self._knows_term_of(request) and kind not in (Delete, DeleteMany, Clear):
             return OTHER_TERM if self._has_inherited else LOST_WITH_HOME
         if len(window.responses) >= WINDOW_MAX:
             return CROWDED
@@ -202,6 +205,8 @@ class VolatileBackend(Backend):
         self._moment.number = self.latest_version()
         self._moment.time_us = int(clock * 1e6)
         result = self._change(operation)
+        if kind in BULK:
+            self.offset += len(operation.keys) - 1
         if kind is Delete and type(result) is Written:
             # It has a version even if the key was absent.
             result = Written(result.done, self._moment.number, head=result.head)
@@ -245,7 +250,7 @@ class VolatileBackend(Backend):
             self._home.read_barrier(self._on_round)
         else:
             token = Callback(self._home, self._on_reserved)
-            self._port.propose(self._group, internal_command(Reserve(BLOCK)), token)
+            self._port.propose(self._group, internal_command(Reserve(BLOCK + READS_MAX)), token)
 
     def _on_round(self, confirmed: bool) -> None:
         self._preparing = False
@@ -256,7 +261,7 @@ class VolatileBackend(Backend):
         self._preparing = False
         result = results if isinstance(results, Failure) else results[0]
         if isinstance(result, Reserved):
-            self.offset, self._block_end = result.start, result.end
+            self.offset, self._block_end = result.start, result.start + BLOCK
         else:
             self._refuse(result)
 
@@ -291,6 +296,9 @@ class VolatileBackend(Backend):
             if type(operation) is Expire:
                 for cache, key, _ in operation.rows:
                     self.on_changed((cache, key))
+            elif type(operation) in BULK:
+                for key in operation.keys:
+                    self.on_changed((operation.cache, key))
             else:
                 self.on_changed((operation.cache, getattr(operation, "key", "")))
         return result

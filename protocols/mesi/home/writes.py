@@ -2,7 +2,7 @@
 
 A write completes when the backend has stored it and its invalidation is complete. Until then
 linearizable fetches of the name wait. Writes that arrive close together, with no fetch between
-them, form a batch and share one invalidation.
+them, form a batch and share one invalidation. For writes of many names, see `bulk_writes.py`.
 
 A write cancels the loads from a remote store that it may overtake. So that a hot key's reads do not
 starve, those that have waited for one batch are loaded before the next begins.
@@ -21,8 +21,9 @@ from itertools import islice
 
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
-from ..messages import BOUNDED, Cas, Name
+from ..messages import BOUNDED, BULK, Cas, Name
 from .backend import Fetch, FetchKey, Write
+from .bulk_writes import BulkWrite, Part
 from .directory import Directory, Owner
 from .invalidation import Invalidation, InvalidationTracker
 from .router import Router
@@ -31,7 +32,7 @@ JOIN_S = 0.01
 """Writes may join a batch for this long. Without a limit, a hot key's batch would never finish."""
 
 WRITES_MAX = 20_000
-"""Unfinished writes per home; more are refused."""
+"""Unfinished writes per home; more are refused. A bulk write counts once for each key."""
 
 RECALLS_MAX = 250
 """A clear or a handover recalls so many lines at a time, so that their owners keep up."""
@@ -51,7 +52,8 @@ class WriteBatch:
 
     `fetches` and `queued` are the reads and later writes that wait for it. `invalidation` is None
     while a clear waits for earlier writes to its cache. `dirty` means that the backend's value may
-    be outdated. `owner` is set when the owner's write-back has joined.
+    be outdated. `owner` is set when the owner's write-back has joined. A batch with a `part` has
+    no `writes`.
     """
 
     __slots__ = (
@@ -61,6 +63,7 @@ class WriteBatch:
         "invalidation",
         "name",
         "owner",
+        "part",
         "queued",
         "unapplied",
         "writes",
@@ -74,6 +77,7 @@ class WriteBatch:
         self.unapplied = 0
         self.dirty = False
         self.owner: Owner | None = None
+        self.part: Part | None = None
         self.fetches: dict[FetchKey, Fetch] = {}
         self.queued: list[Write] = []
 
@@ -84,6 +88,10 @@ class WriteBatch:
     @property
     def finished(self) -> bool:
         return not self.unapplied and self.is_invalidated
+
+    def may_be_joined(self, now: float) -> bool:
+        is_closed = self.part or self.dirty or self.fetches or self.queued
+        return not is_closed and now < self.began_at + JOIN_S
 
 
 class WriteScheduler:
@@ -116,19 +124,23 @@ class WriteScheduler:
         self._respond = respond
         self._busy_keys: dict[str, int] = {}  # by cache
         self._unfinished: dict[tuple[int, int], Write] = {}
+        self._further_keys = 0  # of the unfinished bulk writes, beyond their first
         self._deferred: list[Write] = []
         self._changed: list[WriteBatch] = []
 
     def submit(self, request: Request, position: int, defer: bool) -> None:
         """Accept a write or its retry. With `defer`, it waits for `start_deferred`."""
-        write = Write(request, position, self._port.now())
+        is_bulk = type(request.operations[position]) in BULK
+        write = (BulkWrite if is_bulk else Write)(request, position, self._port.now())
         original = self._unfinished.get(write.identity)
         if original is not None:
             original.request, original.position = request, position
-        elif len(self._unfinished) >= WRITES_MAX:
+        elif len(self._unfinished) + self._further_keys >= WRITES_MAX:
             self._respond(write, BUSY)
         else:
             self._unfinished[write.identity] = write
+            if is_bulk:
+                self._further_keys += len(write.operation.keys) - 1
             if defer:
                 self._deferred.append(write)
             else:
@@ -163,10 +175,11 @@ class WriteScheduler:
     def applied(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
         for write, result in zip(writes, results, strict=True):
             write.result = result
-            batch = self.batches[write.name]
-            batch.unapplied -= 1
-            if not batch.unapplied:
-                self._changed.append(batch)
+            for name in write.part_names if type(write) is BulkWrite else (write.name,):
+                batch = self.batches[name]
+                batch.unapplied -= 1
+                if not batch.unapplied:
+                    self._changed.append(batch)
 
     def invalidated(self, names: Iterable[Name]) -> None:
         for name in names:
@@ -194,6 +207,7 @@ class WriteScheduler:
         for write in self._unfinished.values():
             self._respond(write, failure)
         self._unfinished.clear()
+        self._further_keys = 0
         self._deferred.clear()
         self.batches.clear()
         self.behind_reads.clear()
@@ -259,6 +273,9 @@ class WriteScheduler:
                 self._recall(batch.name)
 
     def _start(self, write: Write) -> None:
+        if type(write) is BulkWrite:
+            self._start_bulk(write)
+            return
         cache, key = name = write.name
         if write.write_back is not None:
             if self._start_for_owner(write):
@@ -277,7 +294,9 @@ class WriteScheduler:
         remote, now = self._backend.remote, self._port.now()
         overtaken = self._backend.cancel_reads(name) if remote else ()
         clear, batch = self.batches.get((cache, "")), self.batches.get(name)
-        if clear is not None:
+        if type(write) is Part:
+            self._start_part(write)
+        elif clear is not None:
             clear.queued.append(write)
         elif batch is None:
             batch = self._open(name)
@@ -286,14 +305,48 @@ class WriteScheduler:
                 self._execute(batch)
             else:
                 self._execute_waiting_clear(cache)
-        elif (
-            remote or batch.dirty or batch.fetches or batch.queued or now >= batch.began_at + JOIN_S
-        ):
+        elif remote or not batch.may_be_joined(now):
             batch.queued.append(write)
         else:
             self._join(batch, write)
         for fetch in overtaken:
             self.read_after_writes(fetch)
+
+    def _start_bulk(self, write: BulkWrite) -> None:
+        batches, held = self.batches, self._directory.held
+        if (clear := batches.get((write.name[0], ""))) is not None:
+            clear.queued.append(write)
+            return
+        used: list[Name] = []
+        idle: list[Name] = []
+        remote = self._backend.remote  # A read of any name may be in progress.
+        for name in write.names():
+            (used if remote or name in held or name in batches else idle).append(name)
+        for part in write.split(used, idle):
+            self._start(part)
+
+    def _start_part(self, part: Part) -> None:
+        if part.name in self.batches:
+            self.batches[part.name].queued.append(part)
+            return
+        batch = self._open(part.name)
+        batch.part, batch.unapplied = part, 1
+        self.batches.update(dict.fromkeys(part.others, batch))
+        self.counts["writes"] += 1 + len(part.others)
+        self._execute(batch)
+        part.whole.unbegun -= 1
+        if not part.whole.unbegun:
+            self._backend.write(part.whole)
+
+    def _finish_part(self, part: Part) -> list[Write]:
+        """Release the part's other names. Return its bulk write, if that is now complete."""
+        for name in part.others:
+            del self.batches[name]
+        part.whole.unfinished -= 1
+        if part.whole.unfinished:
+            return []
+        self._further_keys -= len(part.whole.operation.keys) - 1
+        return [part.whole]
 
     def _start_behind_reads(self, name: Name) -> None:
         for write in self.behind_reads.pop(name)[1]:
@@ -337,7 +390,7 @@ class WriteScheduler:
             self._restore_owner(batch, batch.owner)
         self.contended = bool(batch.fetches or batch.queued) or (cache, "") in self.batches
         now = self._port.now()
-        for write in batch.writes:
+        for write in batch.writes if batch.part is None else self._finish_part(batch.part):
             assert write.result is not None
             del self._unfinished[write.identity]
             self.latencies.append(now - write.began_at)
@@ -370,7 +423,11 @@ class WriteScheduler:
     def check(self) -> None:
         counted: dict[str, int] = {}
         for (cache, key), batch in self.batches.items():
-            assert batch.name == (cache, key)
-            if key:
+            assert batch.part is None or not batch.writes
+            if batch.name != (cache, key):
+                assert batch.part is not None and (cache, key) not in self._directory.held
+            elif key:
                 counted[cache] = counted.get(cache, 0) + 1
         assert counted == self._busy_keys
+        bulk = [write for write in self._unfinished.values() if type(write) is BulkWrite]
+        assert self._further_keys == sum(len(write.operation.keys) - 1 for write in bulk)

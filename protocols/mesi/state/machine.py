@@ -2,6 +2,7 @@
 
 A version is the operation number of its write. Versions never repeat, so deletions need no
 tombstone. A value is hidden once an entry passes its deadline, and stored until `Expire`.
+A bulk write takes one number for each key, so snapshots and digests are due as after single writes.
 
 Failure texts returned by `apply` enter snapshots and state digests; they must not change.
 """
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from ...checking import NAME_BYTES_MAX
 from ...common.sorted_keys import SortedKeys
 from ...errors import Code
 from ...limits.catalog import allowance_of, reserve_of
@@ -38,6 +40,7 @@ from ..messages import (
     Configure,
     DecideSettings,
     Delete,
+    DeleteMany,
     DeleteSettings,
     DropSettings,
     Evict,
@@ -54,14 +57,17 @@ from ..messages import (
     Reserve,
     Reserved,
     Resolve,
+    ResolveMany,
     Saved,
     Set,
+    SetMany,
     Settings,
     Sized,
     Take,
     Taken,
     Touch,
     Written,
+    WrittenMany,
 )
 from ..store import RowToSave
 from .deadlines import Deadlines
@@ -115,6 +121,13 @@ def _head_of(row: Row, moment: Moment) -> bytes | None:
     return head_in(row.value) if moment.supports(rules.REPORTED_HEADS) else None
 
 
+def _take_numbers(moment: Moment, count: int) -> int:
+    """Give the current operation `count` consecutive numbers, and return the first."""
+    first = moment.number
+    moment.number += count - 1
+    return first
+
+
 class CacheMachine(StateMachine):
     """Applies the operations of `messages.py`.
 
@@ -162,6 +175,9 @@ class CacheMachine(StateMachine):
             Increment: self._increment,
             Touch: self._touch,
             Clear: self._clear,
+            SetMany: self._set_many,
+            DeleteMany: self._delete_many,
+            ResolveMany: self._resolve_many,
             Expire: self._expire,
             Evict: self._evict,
             Resolve: self._resolve,
@@ -426,6 +442,39 @@ class CacheMachine(StateMachine):
         self._cleared.append(self)
         return Cleared(len(table.rows), moment.number)
 
+    def _set_many(self, moment: Moment, operation: SetMany) -> Result:
+        if (failure := self._no_room_for_all(operation)) is not None:
+            return failure
+        cache, now_us = operation.cache, moment.real_time_us
+        first = _take_numbers(moment, len(operation.keys))
+        heads = []
+        rows = zip(operation.keys, operation.values, operation.ttls_us, strict=True)
+        for version, (key, value, ttl_us) in enumerate(rows, first):
+            old = self._store((cache, key), Row(version, value, ttl_us and now_us + ttl_us))
+            if old is not None and (head := head_in(old.value)):
+                heads.append((key, head))
+        if share := self.share_of(cache):
+            self.shrink(cache, share)
+        return WrittenMany(len(operation.keys), first, tuple(heads))
+
+    def _delete_many(self, moment: Moment, operation: DeleteMany) -> Result:
+        count, heads = 0, []
+        for key in operation.keys:
+            old = self._remove((operation.cache, key))
+            if old is not None and not (old.deadline_us and moment.is_overdue(old.deadline_us)):
+                count += 1
+                if head := head_in(old.value):
+                    heads.append((key, head))
+        return WrittenMany(count, _take_numbers(moment, len(operation.keys)), tuple(heads))
+
+    def _resolve_many(self, moment: Moment, operation: ResolveMany) -> Result:
+        first, rows = moment.number, operation.rows
+        for number, row in enumerate(rows, first):
+            moment.number = number
+            self._resolve(moment, row)
+        heads = tuple((row.key, row.head) for row in rows if row.head)
+        return WrittenMany(sum(row.done for row in rows), first, heads)
+
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
         for cache, key, deadline_us in operation.rows:
@@ -548,9 +597,27 @@ class CacheMachine(StateMachine):
             return Failure(Code.TOO_LARGE, text)
         if self._volatile or self.bytes + len(value) + ROW_BYTES <= BYTES_MAX:
             return None
+        return self._cannot_grow(name[0], self._growth(name, value))
+
+    def _no_room_for_all(self, write: SetMany) -> Failure | None:
+        cache, keys, values = write.cache, write.keys, write.values
+        share = self.share_of(cache)
+        if share and memory_needed("", max(values, key=len)) + NAME_BYTES_MAX > share:
+            for key, value in zip(keys, values, strict=True):
+                if (failure := self._no_room((cache, key), value)) is not None:
+                    return failure
+        most = sum(map(len, values)) + ROW_BYTES * len(keys)
+        if self._volatile or self.bytes + most <= BYTES_MAX:
+            return None
+        names = [(cache, key) for key in keys]
+        return self._cannot_grow(cache, sum(map(self._growth, names, values)))
+
+    def _growth(self, name: Name, value: bytes) -> int:
         row = self._stored(name)
-        more = len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
-        most, size = BYTES_MAX, self.size_of(name[0])
+        return len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
+
+    def _cannot_grow(self, cache: str, more: int) -> Failure | None:
+        most, size = BYTES_MAX, self.size_of(cache)
         is_small = size.bytes + ROW_BYTES * size.count + more <= allowance_of(BYTES_MAX)
         if is_small and self._moment.supports(rules.RESERVES):
             most += reserve_of(BYTES_MAX)

@@ -149,7 +149,8 @@ def test_setdefault_leaves_no_value_in_a_stored_response(client, name, monkeypat
     assert [type(result) for result in results] == [Written] * 3
 
 
-def test_set_many_is_sent_in_few_flushes(client, name, monkeypatch) -> None:
+def test_many_single_writes_are_sent_in_few_flushes(client, name, monkeypatch) -> None:
+    monkeypatch.setattr(cache_api, "FEW_KEYS", 1_000)
     cache, driver, flushed = client.cache(name), client._driver, []
     cache["first"] = b""
     send = driver._send

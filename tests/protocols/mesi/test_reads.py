@@ -166,6 +166,11 @@ class HomeNode(Port):
         self.plugin.on_request(request(*queries))
         return self.responded.get(0)
 
+    def results(self):
+        """Those of the last request, including the delayed ones."""
+        self.plugin._replies.flush(self)
+        return list(self.responded.values())
+
 
 GET, GET_MANY = Get("c", "k", 1), GetMany("c", ("k", "absent"), (1, 1))
 
@@ -193,7 +198,30 @@ def test_a_home_defers_a_read_that_could_be_stale(query, cause):
         "suspended": harness.home.suspend,
     }[cause]()
     harness.run()
-    assert node.request(query) is None and node.plugin.cacher.flights
+    assert node.request(query) is None
+    while harness.home.port.reads:
+        harness.home.refused(harness.home.port.reads.pop(), Failure(Code.BUSY, "no majority"))
+    assert not node.results() and node.plugin.cacher.flights
+
+
+def test_a_batch_after_a_pause_waits_for_one_round_and_fetches_nothing():
+    node = HomeNode()
+    node.harness.tick(ROUND_S, wake=False)
+    assert node.request(GET_MANY) is None
+    node.harness.confirm()
+    assert node.results() == [Entries((Entry(node.harness.version_of(1), b"v"), Entry(0)))]
+    assert not node.plugin.cacher.flights
+
+
+def test_only_so_many_batches_wait_for_rounds(monkeypatch):
+    monkeypatch.setattr("coterie.protocols.mesi.reads.WAITING_MAX", 1)
+    node = HomeNode()
+    for _ in range(2):
+        node.harness.tick(2 * ROUND_S, wake=False)
+        assert node.request(GET_MANY) is None and not node.plugin.cacher.flights
+        node.harness.confirm()
+    node.harness.tick(2 * ROUND_S, wake=False)
+    assert node.request(GET_MANY, GET_MANY) is None and node.plugin.cacher.flights
 
 
 @pytest.mark.parametrize("query", [GET, GET_MANY])

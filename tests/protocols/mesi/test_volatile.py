@@ -45,7 +45,7 @@ def test_versions_stay_within_reserved_blocks(monkeypatch):
     harness.run()
     versions = [harness.results[99, sequence].version for sequence in range(10)]
     assert versions == sorted(set(versions))
-    assert harness.log.machine.reserved == 12
+    assert harness.log.machine.reserved == 4 * (3 + volatile.READS_MAX)
 
 
 def test_volatile_values_bypass_an_external_store():

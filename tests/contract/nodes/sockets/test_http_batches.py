@@ -159,6 +159,28 @@ def test_many_keys_are_written_read_and_deleted(api, client, name):
     assert api("cache/get", {"keys": keys}, node=1).json == {"entries": []}
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+def test_each_entry_of_a_large_batch_has_its_own_ttl(api, client, name, key):
+    entries = [{"key": str(n), "value": str(n), "ttl": 100 * n} for n in range(1, 201)]
+    cache, keys = client.cache(name, near=200), [entry["key"] for entry in entries]
+    assert not cache.get_many(keys)
+    assert api("cache/set", {"entries": entries}, key=key).json == {"count": 200}
+    assert cache.get_many(keys) == {one: one.encode() for one in keys}
+    assert [round(cache.ttl(one), -2) for one in ("1", "77", "200")] == [100, 7_700, 20_000]
+    assert api("cache/delete", {"keys": [*keys, "absent"]}, key=key).json == {"count": 200}
+    assert not cache.get_many(keys)
+
+
+def test_the_repeat_of_a_large_batch_overwrites_no_later_write(api, client, name):
+    entries = [{"key": str(n), "value": "first"} for n in range(200)]
+    cache, later = client.cache(name), {str(n): b"later" for n in range(200)}
+    for path, body in ("cache/set", {"entries": entries}), ("cache/delete", {"keys": list(later)}):
+        assert api(path, body, key="k").json == {"count": 200}
+        cache.set_many(later)
+        assert api(path, body, key="k", node=1).json == {"count": 200}
+        assert cache.get_many(later) == later
+
+
 def test_an_entry_that_exceeds_the_caches_limit_writes_nothing(api, client, name):
     cache = client.cache(name, max_bytes=MEBIBYTE)
     cache.set("a", b"old")
