@@ -17,6 +17,7 @@ from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.handover.incoming import IncomingHandover
 from coterie.protocols.mesi.handover.leases import LeaseRecall
 from coterie.protocols.mesi.handover.values import ValueSender
+from coterie.protocols.mesi.home.bulk_writes import BulkWrite
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.holder_list import HolderList
 from coterie.protocols.mesi.home.home import Home
@@ -251,9 +252,48 @@ def old_grants_after_the_answer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Cacher, "granted", forgetting)
 
 
+def held_keys_share_a_part(patch: pytest.MonkeyPatch) -> None:
+    split = BulkWrite.split
+    patch.setattr(BulkWrite, "split", lambda self, used, idle: split(self, [], [*idle, *used]))
+
+
+def a_part_covers_one_key(patch: pytest.MonkeyPatch) -> None:
+    split = BulkWrite.split
+    patch.setattr(BulkWrite, "split", lambda self, used, idle: split(self, used, idle[:1]))
+
+
+def parts_wait_for_clears(patch: pytest.MonkeyPatch) -> None:
+    start = WriteScheduler._start_part
+
+    def start_part(self: WriteScheduler, part: Any) -> None:
+        if clear := self.batches.get((part.name[0], "")):
+            clear.queued.append(part)
+        else:
+            start(self, part)
+
+    patch.setattr(WriteScheduler, "_start_part", start_part)
+
+
+def the_first_part_responds(patch: pytest.MonkeyPatch) -> None:
+    finish = WriteScheduler._finish_part
+
+    def finish_part(self: WriteScheduler, part: Any) -> Any:
+        self._respond(part.whole, part.whole.result)
+        return finish(self, part)
+
+    patch.setattr(WriteScheduler, "_finish_part", finish_part)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
+        (held_keys_share_a_part, "bulk"),
+        (a_part_covers_one_key, "bulk"),
+        (the_first_part_responds, "bulk"),
+        (parts_wait_for_clears, "bulk clears"),
+        (no_deduplication, "bulk evictions"),
+        (without(WriteScheduler, "_recall"), "bulk recalls"),
+        (every_change_is_copied, "bulk moves"),
         (removed.only_listed_cachers_get_leases, "newcomers"),
         (an_open_list_admits_while_it_closes, "closing lists"),
         (an_open_list_is_empty, "open lists"),

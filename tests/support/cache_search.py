@@ -14,7 +14,7 @@ import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from itertools import count
 from pathlib import Path
@@ -32,7 +32,7 @@ from coterie.protocols.mesi.cacher.fetches import WINDOW_BYTES
 from coterie.protocols.mesi.cacher.probing import HomeProbes
 from coterie.protocols.mesi.cacher.response_times import ResponseTimes
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
-from coterie.protocols.mesi.messages import Set
+from coterie.protocols.mesi.messages import DeleteMany, Set, SetMany
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, RENOUNCED_TAKEOVER_S, ROUND_S, TAKEOVER_S
@@ -61,12 +61,13 @@ class Scenario(NamedTuple):
     - `lapsed`: the warm readers' leases have expired at the start.
     - `by_node`: readers renew with `RenewLeases`, and not as older releases do.
     - `handovers`: planned transfers. The first has begun at the start; all but the last may fail.
-    - `keys`: those that are read. Only "k" is written.
+    - `keys`: those that are read. Only `bulk` writes any but "k".
     - `version`: the cluster's.
     - `owned`: without it, the first of the `modifies` has yet to be sent.
     - `closing`: the list is open at the start, and the entry that closes it is in flight.
     - `asked_twice`: the second home has granted a lease, and a copy of its request to renounce
       the first home's is in flight.
+    - `bulk`: bulk writes that are in flight from the start.
     """
 
     name: str
@@ -99,6 +100,15 @@ class Scenario(NamedTuple):
     closing: bool = False
     owned: bool = True
     asked_twice: bool = False
+    bulk: tuple[SetMany | DeleteMany, ...] = ()
+
+
+def set_many(keys: str) -> SetMany:
+    return SetMany(cache_harness.CACHE, tuple(keys), (b"bulk",) * len(keys), (0,) * len(keys))
+
+
+def delete_many(keys: str) -> DeleteMany:
+    return DeleteMany(cache_harness.CACHE, tuple(keys))
 
 
 A, AB = ("a",), ("a", "b")
@@ -120,6 +130,9 @@ FAILOVER = partial(
     Scenario, readers=A, warm=A, writes=0, elections=1, ticks=1, tick_s=RENOUNCED_TAKEOVER_S + 0.001
 )
 """One tick lets a home serve only if all have renounced."""
+
+BULK = partial(Scenario, readers=A, warm=A, writes=0, keys="kl", bulk=(set_many("mlk"),))
+"""The reader holds "k", so that key has a part of its own, and "l" shares that of "m"."""
 
 SMALL = (
     Scenario("orders", reads=2, writes=1),
@@ -176,8 +189,17 @@ SMALL = (
     FAILOVER("own cachers", reads=1, ticks=2, readers=(OWN,), warm=(OWN,), lingering=True),
     FAILOVER("dirty failovers", modifies=1, reads=1, readers=TWO, warm=(), replaced=True),
     FAILOVER("new owners", modifies=1, readers=ONE, warm=(), owned=False, refusals=1, direct=True),
+    BULK("bulk", reads=2, direct=True),
+    BULK("bulk orders", writes=1, bulk=(set_many("lk"), delete_many("kml"))),
+    BULK("bulk clears", writes=1, clears=1),
+    BULK("bulk retries", retries=1, elections=1, ticks=1, tick_s=TAKEOVER_S + 0.01),
+    BULK("bulk evictions", reads=1, retries=1, volatile=True),
+    BULK("bulk stores", reads=1, external=True, bulk=(set_many("lk"), delete_many("kl"))),
+    BULK("bulk moves", warm=(), handovers=1, elections=1, direct=True, volatile=True),
+    BULK("bulk recalls", modifies=2, readers=TWO, warm=(), direct=True),
 )
 LARGE = (
+    BULK("bulk", reads=2, writes=1, clears=1, ticks=2, bulk=(set_many("lk"), delete_many("kml"))),
     IDLE("idle", reads=3, writes=2, copies=1, ticks=2, wakes=1),
     MOVE(
         "moves", reads=2, writes=2, retries=1, ticks=2, handovers=2, lingering=True, volatile=True
@@ -259,6 +281,8 @@ def begin(scenario: Scenario) -> CacheHarness:
         if scenario.external:
             harness.deliver()
             harness.commit()  # the store is asked to wipe
+    for number, write in enumerate(scenario.bulk):
+        harness.request(write, 30 + number)
     if scenario.replaced:
         happen(harness, ("elect", False))
     if scenario.asked_twice:
@@ -385,7 +409,8 @@ def happen(harness: Any, event: Event) -> None:
     elif kind == "get":
         # Thawed: a shared copy would refer to another state's values.
         home = harness.homes[event[1]]
-        harness.read_at_home(home.term)
+        for key in harness.keys:
+            harness.read_at_home(home.term, key)
     elif kind == "write":
         left[WRITES] -= 1
         value, sequence = b"%d" % left[WRITES], 10 + left[WRITES]
@@ -418,6 +443,7 @@ def happen(harness: Any, event: Event) -> None:
     else:
         harness.learn(event[1])
     harness.check()
+    harness.check_progress()
 
 
 def vars_of(machine: CacheMachine) -> dict[str, Any]:
@@ -718,9 +744,16 @@ def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
     if known is not None:
         return known
     memo[id(thing)] = len(memo)
-    slots = OWNED if kind is OwnedLine else getattr(thing, "__slots__", None)
+    slots = OWNED if kind is OwnedLine else _slots_of(kind)
     named = {n: getattr(thing, n) for n in slots} if slots else getattr(thing, "__dict__", None)
     return kind.__name__ if named is None or callable(thing) else _attributes(named, memo, now)
+
+
+@cache
+def _slots_of(kind: type) -> list[str]:
+    if "__slots__" not in vars(kind):
+        return []
+    return [name for base in kind.__mro__ for name in vars(base).get("__slots__", ())]
 
 
 def _attributes(named: dict[str, Any], memo: dict[int, int], now: float) -> list[Any]:

@@ -51,7 +51,8 @@ class Register:
     """A cache key with rising versions.
 
     `get` returns {"value", "version"} or None. `set` and `cas` return a version (`cas` None on a
-    mismatch), `add` and `delete` a bool, and `incr` the new number. Versions are optional.
+    mismatch), `add` and `delete` a bool, and `incr` the new number. Versions are optional, and so
+    is the result of a `delete`.
     """
 
     name = "register"
@@ -117,6 +118,8 @@ class Register:
         return total, risen(version)
 
     def _delete(self, value: object, version: Rising, record: Record) -> Key | None:
+        if record.outcome == "done" and record.result is None:
+            return ABSENT, version
         if record.outcome == "done" and not record.result:
             return (ABSENT, version) if value is ABSENT or value is UNREAD else None
         return None if value is ABSENT else (ABSENT, risen(version))

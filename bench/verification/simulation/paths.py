@@ -106,6 +106,7 @@ PATHS = {
     "near_hit": "a near cache served a read",
     "near_bypass": "a busy client read a cold key past its near cache",
     "head_reported": "a cache write reported the head of a large value",
+    "bulk_write": "one operation set or deleted several cache keys",
     "expiry_kept": "a cache write that named a version kept the key's expiry",
     "paced_writes": "a busy client held writes back",
     "local_write": "a write-back cache took a write locally",

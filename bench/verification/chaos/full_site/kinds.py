@@ -267,6 +267,10 @@ async def _set(cache: Any, key: str, value: bytes) -> None:
     await cache.set(key, value)
 
 
+async def _set_with_others(cache: Any, key: str, value: bytes) -> None:
+    await cache.set_many(dict.fromkeys([key, *(f"{key}/{n}" for n in range(1, PER_ITEM))], value))
+
+
 async def _has_counter(lot: Lot, name: str) -> bool:
     return bool(await lot.client.cache(lot.name).get(name) == b"1")
 
@@ -354,6 +358,7 @@ KINDS = {
     ),
     "small-values": _values(mesi.Set, _set, 400),
     "large-values": _values(mesi.Set, _set, MIB),
+    "batched-values": _values(mesi.SetMany, _set_with_others, 400)._replace(batch=5),
     "added-values": _values(mesi.Add, lambda cache, key, value: cache.add(key, value), 64 << 10),
     "swapped-values": _values(mesi.Cas, lambda cache, key, value: cache.cas(key, value, 0), 4_000),
     "written-back": _values(mesi.WriteBack, _set, 4_000, near=100, write_back=True),

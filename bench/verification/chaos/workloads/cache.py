@@ -1,4 +1,4 @@
-"""Cache workload: get, set, add, cas, incr and delete, with and without a near cache.
+"""Cache workload: get, set, add, cas, incr, delete and batches, with and without a near cache.
 
 A key is written for only `EPOCH_S`, which keeps its history short enough to search. It is read
 until the round ends, so that a later loss is detected.
@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from .....clients.cache.bulk_writes import FEW_KEYS
+from .....clients.errors import CoterieError, Indeterminate, Unavailable
 from ...histories.history import Record, Value, by_key
 from ...histories.models import Register, VolatileRegister
 from ...histories.store_losses import Loss, between, wrong_read
@@ -22,6 +24,9 @@ KEYS, NUMBERS = 5, 2
 """Keys of an epoch, and how many of them are counters."""
 
 EPOCH_S = 3.0
+
+BATCHES = 0.1
+"""The part of the steps that name several keys."""
 
 
 class CacheWorkload(Workload):
@@ -66,6 +71,13 @@ class VolatileWorkload(CacheWorkload):
     durable = False
 
 
+def _found(number: int, value: bytes | None) -> dict[str, Any] | None:
+    """The result of a read, as `Register` takes it."""
+    if value is None:
+        return None
+    return {"value": int(value) if number < NUMBERS else value.decode()}
+
+
 class Task:
     """One task's operations. It remembers the last version it saw of each key, for cas."""
 
@@ -88,6 +100,9 @@ class Task:
         if epoch and source.random() < 0.2:
             await self.get(source.randrange(epoch), source.randrange(KEYS))
             return
+        if source.random() < BATCHES:
+            await (self._get_many(epoch) if source.random() < 0.5 else self._write_many(epoch))
+            return
         number = source.randrange(KEYS)
         if source.random() < 0.5:
             await self.get(epoch, number)
@@ -104,12 +119,46 @@ class Task:
         key = self._key(epoch, number)
         with self._work.attempt(key, "get") as record:
             value, version = await self._read(key)
-            result: Value = None
-            if value is not None:
-                result = {"value": int(value) if number < NUMBERS else value.decode()}
-                if version is not None:
-                    result["version"] = self._seen[key] = version
+            result = _found(number, value)
+            if result is not None and version is not None:
+                result["version"] = self._seen[key] = version
             self._work.log.done(record, result)
+
+    async def _get_many(self, epoch: int) -> None:
+        work, keys = self._work, [self._key(epoch, number) for number in range(KEYS)]
+        records = [work.begin(key, "get") for key in keys]
+        try:
+            values = await self._cache.get_many(keys)
+        except CoterieError as error:
+            for record in records:
+                work.log.failed(record, error)
+            return
+        for number, (key, record) in enumerate(zip(keys, records, strict=True)):
+            work.log.done(record, _found(number, values.get(key)))
+
+    async def _write_many(self, epoch: int) -> None:
+        """Unchecked keys make the batch large enough for bulk writes, except during an upgrade."""
+        work = self._work
+        values = {self._key(epoch, number): work.unique() for number in range(NUMBERS, KEYS)}
+        padding = range(0 if work.config.mix.upgrades else FEW_KEYS)
+        keys = [*values, *(work.cache_key(self._name, f"padding/{n}") for n in padding)]
+        work.source.shuffle(keys)
+        if work.source.random() < 0.25:
+            records = [work.begin(key, "delete") for key in values]
+            write = self._cache.delete_many(keys)
+        else:
+            records = [work.begin(key, "set", value=value) for key, value in values.items()]
+            write = self._cache.set_many({key: values.get(key, "").encode() for key in keys})
+        try:
+            await write
+        except CoterieError as error:
+            # Only `Unavailable` promises that no key was written.
+            outcome = error if isinstance(error, Unavailable) else Indeterminate(str(error))
+            for record in records:
+                work.log.failed(record, outcome)
+            return
+        for record in records:
+            work.log.done(record, None)
 
     async def _read(self, key: str) -> tuple[bytes | None, int | None]:
         """Only `get` takes the fast paths, and only `get_with_meta` shows the version."""

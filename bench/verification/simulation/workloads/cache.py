@@ -19,6 +19,9 @@ BURST_CALLS, BURST_S = 12, 0.002
 
 CANCELS = 0.05
 
+BATCHES = 0.15
+"""The part of the calls that name several keys."""
+
 FILL_PACE_S = 0.05
 """A cache evicts for room only if it has several keys by the time that a node is full."""
 
@@ -30,8 +33,16 @@ def start(process: Process) -> None:
             process.spawn(user.run())
         if ROOMY_CACHE in process.scenario.caches.modes:
             roomy = CacheCalls(process, ROOMY_CACHE, near=0)
-            process.repeat(lambda: roomy.write(process.random.choice(KEYS)), FILL_PACE_S)
+            process.repeat(lambda: roomy.write(*_some_keys(process)), FILL_PACE_S)
             process.spawn(squeeze_caches(process))
+
+
+def _some_keys(process: Process, first: str = "") -> list[str]:
+    """One key, or sometimes a batch."""
+    keys = [first or process.random.choice(KEYS)]
+    if process.chance(BATCHES):
+        keys += process.random.sample(KEYS, process.random.randint(2, len(KEYS)))
+    return list(dict.fromkeys(keys))
 
 
 class CacheUser:
@@ -75,12 +86,12 @@ class CacheUser:
                 await process.rest(self._pace_s)
 
     async def _call(self, cache: CacheCalls, reads: float, key: str) -> None:
-        if not self._process.chance(reads):
-            await cache.write(key)
-        elif self._process.chance(0.1):
-            await cache.read(*HOT_KEYS)
+        process = self._process
+        keys = _some_keys(process, key)
+        if not process.chance(reads):
+            await cache.write(*keys)
         else:
-            await cache.read(key)
+            await cache.read(*keys)
 
     def _race_invalidations(self, core: Core) -> None:
         """Use a key in the turn that acknowledges its invalidation, and let either message arrive

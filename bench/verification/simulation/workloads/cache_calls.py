@@ -17,6 +17,7 @@ from .....protocols.mesi.messages import (
     Name,
     Touch,
     Written,
+    WrittenMany,
 )
 from .....protocols.plugin import FOREVER
 from ..checkers.cache import EXPIRING, KEYS
@@ -90,32 +91,62 @@ class CacheCalls:
             raise Violation(f"{self._process.name} reads {value!r} of {name}, which nobody sent")
         return None
 
-    async def write(self, key: str) -> None:
-        checker, name = self._checker, (self._cache.name, key)
-        floor, calls = checker.floor(name), tap_calls()
-        await self._draw_write(key)
+    async def write(self, *keys: str) -> None:
+        checker = self._checker
+        floors = {key: checker.floor((self._cache.name, key)) for key in keys}
+        calls = tap_calls()
+        if len(keys) > 1 and EXPIRING not in keys:
+            await self._write_batch(keys)
+        else:
+            await self._draw_write(keys[0])
         for call in calls:
-            if type(result := call.result) is Written:
-                checker.check_head(call.operation, result)
-                if result.head:
-                    self._process.reach("head_reported")
-            if type(result) is Cleared:
+            if type(result := call.result) is Cleared:
                 checker.cleared(call.group, result.version)
-            elif type(result) is Incremented:
-                self._wrote(name, floor, result.version, b"%d" % result.value)
-            elif type(result) is Written and result.done:
-                least = 0 if type(call.operation) is Touch else floor  # A touch keeps the version.
-                self._wrote(name, least, result.version, getattr(call.operation, "value", None))
+            elif type(result) is WrittenMany:
+                self._process.reach("bulk_write")
+                heads = dict(result.heads)
+                for version, single in enumerate(call.operation.singles(), result.version):
+                    written = Written(True, version, head=heads.get(single.key))
+                    self._check_write(single, written, floors[single.key])
+            elif isinstance(result, Written | Incremented):
+                self._check_write(call.operation, result, floors[call.operation.key])
+
+    def _check_write(self, write: Any, result: Written | Incremented, floor: float) -> None:
+        name = (write.cache, write.key)
+        if isinstance(result, Incremented):
+            self._wrote(name, floor, result.version, b"%d" % result.value)
+            return
+        self._checker.check_head(write, result)
+        if result.head:
+            self._process.reach("head_reported")
+        if result.done:
+            least = 0 if type(write) is Touch else floor  # A touch keeps the version.
+            self._wrote(name, least, result.version, getattr(write, "value", None))
+
+    async def _write_batch(self, keys: tuple[str, ...]) -> None:
+        process, cache, checker = self._process, self._cache, self._checker
+        may_delete = checker.mode.durable or not process.scenario.options.strict
+        with contextlib.suppress(Unsupported):  # An upgrade is on.
+            if may_delete and process.chance(0.25):
+                checker.deleting.update((cache.name, key) for key in keys)
+                await cache.delete_many(keys)
+            else:
+                uniques = {key: process.random.getrandbits(40) for key in keys}
+                await cache.set_many({key: self._value(key, n) for key, n in uniques.items()})
+
+    def _value(self, key: str, unique: int) -> bytes:
+        value = b"v%x" % unique
+        if self._checker.mode == ROOMY_CACHE:  # so that many writes of an existing key need room
+            value += b"." * (unique % PADDING_MAX)
+        if unique % 3 == 0:
+            value = HEAD_MARK + unique.to_bytes(5)
+            self._checker.heads[value] = key
+        return value
 
     def _draw_write(self, key: str) -> Awaitable[object]:
         process, cache, checker = self._process, self._cache, self._checker
         draw, unique = process.random.random(), process.random.getrandbits(40)
-        value = b"v%x" % unique
-        if checker.mode == ROOMY_CACHE:  # so that many writes of an existing key need room
-            value += b"." * (unique % PADDING_MAX)
-        if unique % 3 == 0:
-            value = HEAD_MARK + unique.to_bytes(5)
-            checker.heads[value] = key
+        value = self._value(key, unique)
         if key == EXPIRING:
             ttl = process.random.uniform(1e-6, 2)
             if 0.5 < draw <= 0.8:

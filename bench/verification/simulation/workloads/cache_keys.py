@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+
+from .....clients.errors import Unsupported
 from .....protocols.mesi.messages import ListKeys
 from ..checkers.cache_keys import ABSENT, KEYS, NO_EXPIRY, TTL_STEP_S, CacheKeysChecker
 from .cache_tap import open_cache, tap_calls
@@ -31,7 +34,9 @@ class KeysUser:
         if process.chance(0.3):  # Otherwise the same key, whose line may be owned.
             self._key = process.random.choice(KEYS)
         draw, prefix = process.random.random(), process.random.choice(PREFIXES)
-        if draw < 0.55:
+        if draw < 0.05 and not self._cache._write_back:
+            await self._set_many()
+        elif draw < 0.55:
             write = checker.begin_write(self._key, NO_EXPIRY if draw < 0.1 else checker.next_ttl())
             version = await self._cache.set(self._key, b"", ttl=write.state * TTL_STEP_S or None)
             checker.end_write(write, local=not version)
@@ -43,7 +48,18 @@ class KeysUser:
             await self._list(prefix)
         else:
             writes = [checker.begin_write(key, ABSENT) for key in KEYS if key.startswith(prefix)]
-            await self._cache.delete_prefix(prefix)
+            with contextlib.suppress(Unsupported):  # An upgrade is on.
+                await self._cache.delete_prefix(prefix)
+                for write in writes:
+                    checker.end_write(write, local=False)
+
+    async def _set_many(self) -> None:
+        """Other clients may own some of the keys."""
+        checker, source = self._checker, self._process.random
+        keys, state = source.sample(KEYS, source.randint(2, len(KEYS))), checker.next_ttl()
+        writes = [checker.begin_write(key, state) for key in keys]
+        with contextlib.suppress(Unsupported):
+            await self._cache.set_many(dict.fromkeys(keys, b""), ttl=state * TTL_STEP_S)
             for write in writes:
                 checker.end_write(write, local=False)
 

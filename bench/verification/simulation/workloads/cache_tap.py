@@ -29,6 +29,8 @@ def open_cache(process: Process, mode: CacheMode, **options: Any) -> AsyncCache:
     cache = process.client.cache(mode.name, **options)
     tap: Any = _Tap(process)
     cache._channel = tap
+    if not cache._write_back:
+        cache._singly_max = 1  # The caches have few keys.
     return cache
 
 
