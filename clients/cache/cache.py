@@ -56,6 +56,7 @@ from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .bulk_writes import FEW_KEYS, Many, split
+from .counts import Count, CountSender, plain_count, recent_count
 from .heads import heads_of_caller
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
@@ -138,6 +139,7 @@ class AsyncCache(Named):
         self._near, self._near_bytes = near, near_bytes or math.inf
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
+        self._counts = CountSender()
         self._lru: LruCache | None = None
         self._hit: Callable[[mesi.Name], Line | None] | None = None
         """Thread-safe near-cache lookup, set once the near cache is open."""
@@ -327,6 +329,46 @@ class AsyncCache(Named):
         increment = mesi.Increment(self.name, key, by, ttl_us=ttl_us(ttl), must_exist=not create)
         return (await self._write(increment, mesi.Incremented)).value
 
+    async def count(
+        self,
+        key: str,
+        by: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
+        id: bytes | None = None,
+        after: bytes | None = None,
+    ) -> Count:
+        """Atomically add `by` to a count, unless the sum would be outside the bounds.
+
+        An absent key counts as 0, and `by=0` reads the count. The value is the MessagePack array
+        `[total, ids]`, with the newest id first. Raises `CoterieError` for any other value.
+
+        Args:
+            ttl: The key's time to live after this addition. Without it, the key keeps its expiry.
+            id: Makes the call safe to repeat: an addition whose id the count remembers is counted,
+                and changes nothing. A count remembers its latest 64 ids.
+            after: An earlier id. The count then remembers all ids from that one on, and no others.
+                Raises KeyError if it has forgotten that id, or would have more than 1,000.
+        """
+        count = plain_count((self.name, key), by, minimum, maximum, ttl, id, after)
+        return await self._counts.send(count, self._ask_home, self._write)
+
+    async def count_recent(
+        self, key: str, by: int = 1, *, maximum: int, window: Duration, sliding: bool = False
+    ) -> Count:
+        """Atomically add `by`, unless the last `window` seconds would have more than `maximum`.
+
+        `by=0` reads the count. The key's TTL is the window's clock, so do not `touch` it.
+        Beyond 1,000 additions in the window, one may count for up to 0.1 % longer.
+
+        With `sliding`, the count keeps only the totals of two consecutive windows. The earlier one
+        weighs as much as it overlaps the last `window` seconds.
+        """
+        count = recent_count((self.name, key), by, maximum, window, sliding)
+        return await self._counts.send(count, self._ask_home, self._write)
+
     async def touch(self, key: str, ttl: Duration | None) -> bool:
         """Set a key's time to live; None removes it. Return False if the key is absent."""
         return (await self._write(mesi.Touch(self.name, key, ttl_us(ttl)), mesi.Written)).done
@@ -336,14 +378,17 @@ class AsyncCache(Named):
 
         Raises KeyError if the key is absent. Linearizable, even on a bounded cache.
         """
-        check_name(key, "cache key")
-        if self._wanted:
-            await self._declare(self._wanted)
-        call = Call(PLUGIN, mesi.GetTtl(self.name, key), key=partition_key((self.name, key)))
-        found = expect(await self._channel.request(call, True), mesi.Ttl)
+        found = await self._ask_home(mesi.GetTtl(self.name, key), mesi.Ttl)
         if not found.version:
             raise KeyError(key)
         return None if found.ttl_us < 0 else found.ttl_us / 1e6
+
+    async def _ask_home(self, query: mesi.GetTtl | mesi.CheckCount, kind: type[T]) -> T:
+        check_name(query.key, "cache key")
+        if self._wanted:
+            await self._declare(self._wanted)
+        call = Call(PLUGIN, query, key=partition_key((self.name, query.key)))
+        return expect(await self._channel.request(call, True), kind)
 
     async def delete(self, key: str) -> bool:
         """Delete a key. Return False if it was absent."""
@@ -798,6 +843,8 @@ class Cache(Named, MutableMapping[str, Any]):
     replace = blocking(AsyncCache.replace)
     cas = blocking(AsyncCache.cas)
     incr = blocking(AsyncCache.incr)
+    count = blocking(AsyncCache.count)
+    count_recent = blocking(AsyncCache.count_recent)
     touch = blocking(AsyncCache.touch)
     ttl = blocking(AsyncCache.ttl)
     delete = blocking(AsyncCache.delete)

@@ -61,7 +61,7 @@ QUEUE = _named(
 )
 CACHE = _named(
     "get get_with_meta get_many set set_many add cas incr touch delete delete_many size clear "
-    "flush stats pop popitem setdefault replace ttl delete_prefix"
+    "flush stats pop popitem setdefault replace ttl delete_prefix count count_recent"
 )
 CALLS: tuple[tuple[str, type, type, dict[str, str]], ...] = (
     ("lock", Lock, AsyncLock, LOCK),

@@ -9,9 +9,17 @@ from ..errors import Code
 from ..plugin import Failure
 from .messages import (
     BULK,
+    COUNT_MAX,
+    COUNT_MIN,
+    ID_BYTES_MAX,
+    MOVING,
+    PLAIN,
     READS_MAX,
+    SLIDING,
+    CheckCount,
     Clear,
     Configure,
+    Count,
     DeleteMany,
     DeleteSettings,
     GetMany,
@@ -35,6 +43,11 @@ _TOO_MANY = Failure(Code.MALFORMED, f"ask for at most {READS_MAX} keys at once")
 _BAD_KEYS = Failure(Code.MALFORMED, f"write 1 to {READS_MAX} distinct keys at once")
 _BAD_ROWS = Failure(Code.MALFORMED, "give one value and one ttl for each key")
 _TOO_MUCH = Failure(Code.TOO_LARGE, "the values together exceed 1 MiB; write fewer at once")
+_BAD_COUNT = Failure(
+    Code.MALFORMED,
+    f"a count takes integers of 64 bits and ids of at most {ID_BYTES_MAX} bytes; a window needs a "
+    "length, and takes no id or negative amount",
+)
 
 
 def validate(operation: Any) -> Failure | None:
@@ -43,6 +56,8 @@ def validate(operation: Any) -> Failure | None:
         wanted = operation.line_requests.fetches
         good = all(is_valid_name(cache) and is_valid_name(key) for cache, key, _ in wanted)
         return None if good else BAD_NAME
+    if type(operation) is CheckCount:
+        return validate(operation.count)
     if type(operation) is ListCaches:
         return None
     if not hasattr(operation, "cache"):
@@ -67,7 +82,16 @@ def validate(operation: Any) -> Failure | None:
         return _TOO_LARGE
     if not 0 <= getattr(operation, "ttl_us", 0) <= TTL_MAX_US:
         return _BAD_TTL
-    return None
+    return _BAD_COUNT if kind is Count and not _is_valid_count(operation) else None
+
+
+def _is_valid_count(count: Count) -> bool:
+    if not all(COUNT_MIN <= one <= COUNT_MAX for one in (count.by, count.minimum, count.maximum)):
+        return False
+    if count.kind == PLAIN:
+        return max(len(count.id), len(count.after)) <= ID_BYTES_MAX
+    has_ids = count.id or count.after
+    return count.kind in (MOVING, SLIDING) and count.ttl_us > 0 and count.by >= 0 and not has_ids
 
 
 def _validate_bulk(write: SetMany | DeleteMany) -> Failure | None:

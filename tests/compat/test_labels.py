@@ -53,6 +53,7 @@ LABELS = {
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
         - DeleteSettings DropSettings ListHolders VolatileRoom Evict
         SetMany DeleteMany WrittenMany ResolveMany
+        Count Counted CheckCount
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

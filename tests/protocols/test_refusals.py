@@ -130,6 +130,8 @@ FIELDS = {
     "declaration": lambda world: queue.Declaration(some_settings(world), some_settings(world)),
     "keys": lambda world: tuple(world.random.sample("abc", 2)), "ttls_us": one_of((0, SECOND)),
     (mesi.SetMany, "values"): one_of((b"1", b"x"), (b"1", b"x" * 200)),
+    (mesi.Count, "ttl_us"): one_of(SECOND), (mesi.Count, "id"): one_of(b"", b"x"),
+    (mesi.Count, "after"): one_of(b"", b"", b"x"),
     (queue.Put, "expects"): one_of(0, 0, 0, 0, 2),
     (queue.Put, "key"): one_of("", "", "a"), "schedule": any_schedule,
     (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),
@@ -237,6 +239,8 @@ def is_refusal(operation, result):
         return not result.count
     if type(result) is queue.Counted:
         return not result.found
+    if type(result) is mesi.Counted:  # A refusal may begin a window, or give a key its expiry.
+        return result.outcome == mesi.FORGOTTEN
     if type(operation) is queue.Configure:
         return result.settings != operation.settings and operation.paused is None
     return type(result) is mesi.Written and not result.done

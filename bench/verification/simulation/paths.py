@@ -108,6 +108,8 @@ PATHS = {
     "head_reported": "a cache write reported the head of a large value",
     "bulk_write": "one operation set or deleted several cache keys",
     "expiry_kept": "a cache write that named a version kept the key's expiry",
+    "count_repeated": "an addition to a bounded count was repeated with its id",
+    "count_refused_by_read": "a bounded count refused an addition without a log entry",
     "paced_writes": "a busy client held writes back",
     "local_write": "a write-back cache took a write locally",
     "dirty_recall": "a home recalled a line, and its owner wrote it back",

@@ -23,6 +23,7 @@ from ...plugin import (
 )
 from ..messages import (
     Cleared,
+    Counted,
     Incremented,
     ListKeys,
     Name,
@@ -39,7 +40,7 @@ from .directory import Route
 RETRY_S = 0.1
 
 decode_result: Callable[[bytes], Result] = msgspec.msgpack.Decoder(
-    Written | WrittenMany | Incremented | Taken | Cleared
+    Written | WrittenMany | Incremented | Counted | Taken | Cleared
 ).decode
 """Reads what an idempotency key keeps of a write."""
 
@@ -47,7 +48,7 @@ FetchKey = tuple[str, Name, int]
 
 
 class Fetch(msgspec.Struct, frozen=True, gc=False):
-    """A cacher's request for one line, sent in its message `number`, or a client's `GetTtl`."""
+    """A cacher's request for one line, sent in its message `number`, or a client's query."""
 
     cacher: str
     route: Route
@@ -56,7 +57,7 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
     mode: int
     number: int
     reply_to: tuple[Request, int] | None = None
-    """The request and position of a `GetTtl`."""
+    """The request and position of a `GetTtl` or `CheckCount`."""
 
     @property
     def key(self) -> FetchKey:

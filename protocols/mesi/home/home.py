@@ -21,12 +21,14 @@ from typing import Any, NamedTuple
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, GroupId, Port, Request, Result
+from .. import counts
 from ..memory import Memory
 from ..messages import (
     LINEARIZABLE,
     SAMPLE,
     Add,
     Cas,
+    CheckCount,
     DecideSettings,
     DropSettings,
     Entry,
@@ -304,8 +306,8 @@ class Home:
             self._line_requests[first] = self._line_requests.pop(first)
         queries = []
         for request, position in read.queries:
-            if type(query := request.operations[position]) is GetTtl:
-                self._read_ttl(request, position, (query.cache, query.key))
+            if isinstance(query := request.operations[position], GetTtl | CheckCount):
+                self._read_key(request, position, (query.cache, query.key))
             else:
                 queries.append((request, position))
         if queries:
@@ -331,7 +333,7 @@ class Home:
         else:
             self.writes.read_after_writes(fetch)
 
-    def _read_ttl(self, request: Request, position: int, name: Name) -> None:
+    def _read_key(self, request: Request, position: int, name: Name) -> None:
         """Fetch the line without granting it. If the fetch is dropped, the client resends."""
         if self.writes.blocked_fetches >= FETCHES_MAX:
             self._replies.add(request, position, TOO_MANY_READS)
@@ -460,8 +462,13 @@ class Home:
         After a `failure` of the store, the reader retries until its own timeout.
         """
         if fetch.reply_to is not None:
-            result = Ttl(version, ttl_us) if failure is None else retry_later(failure)
-            self._replies.add(*fetch.reply_to, result)
+            request, position = fetch.reply_to
+            result: Result = Ttl(version, ttl_us)
+            if failure is not None:
+                result = retry_later(failure)
+            elif type(query := request.operations[position]) is CheckCount:
+                result = counts.check(query.count, value, ttl_us, version)
+            self._replies.add(request, position, result)
             return
         self.counts["fetches"] += 1
         self._round_bytes += len(value or b"")

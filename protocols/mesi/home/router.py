@@ -17,6 +17,7 @@ from ..messages import (
     CacheUsage,
     Cas,
     Configure,
+    Count,
     DecideSettings,
     DropSettings,
     GetSettings,
@@ -168,7 +169,7 @@ class Router(Backend):
 
     def _admit(self, write: Write) -> Failure | None:
         """Set aside the memory that a durable write may add, or return why it is refused."""
-        if type(write.operation) not in (Set, SetMany, Add, Cas, Increment):
+        if type(write.operation) not in (Set, SetMany, Add, Cas, Increment, Count):
             return None
         cache = write.name[0]
         more, replaced = self._growth(write.operation)
@@ -192,6 +193,10 @@ class Router(Backend):
         rows: Iterable[tuple[str, bytes]]
         if type(write) is SetMany:
             rows = zip(write.keys, write.values, strict=True)
+        elif type(write) is Count:
+            change = self._machine.change_by(write, self._home.port.real_time_us(self._home.group))
+            stored = None if isinstance(change, Failure) else change.value
+            rows = () if stored is None else ((write.key, stored),)
         else:
             rows = ((write.key, getattr(write, "value", b"")),)
         needed = replaced = 0

@@ -24,6 +24,7 @@ from ...migration import rules
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.idempotency import KeyedResults
 from ...replica.replica import Replica
+from .. import counts
 from ..messages import (
     CLEARED,
     HEAD_BYTES,
@@ -32,12 +33,15 @@ from ..messages import (
     NO_KEY,
     READS_MAX,
     TAKEN,
+    TALLIED,
     Add,
     Attempt,
     Cas,
     Clear,
     Cleared,
     Configure,
+    Count,
+    Counted,
     DecideSettings,
     Delete,
     DeleteMany,
@@ -173,6 +177,7 @@ class CacheMachine(StateMachine):
             Delete: self._delete,
             Take: self._take,
             Increment: self._increment,
+            Count: self._count,
             Touch: self._touch,
             Clear: self._clear,
             SetMany: self._set_many,
@@ -211,6 +216,16 @@ class CacheMachine(StateMachine):
         if packed is None:
             return None
         return unpack_shared(packed) if len(packed) > SHARED_BYTES else unpack(packed)
+
+    def _live(self, name: Name, time_us: int) -> Row | None:
+        row = self._stored(name)
+        return None if row is None or 0 < row.deadline_us <= time_us else row
+
+    def change_by(self, count: Count, time_us: int) -> counts.Change | Failure:
+        """What a count would do at this real time."""
+        if (row := self._live((count.cache, count.key), time_us)) is None:
+            return counts.decide(count, None, -1)
+        return counts.decide(count, row.value, row.deadline_us - time_us if row.deadline_us else -1)
 
     def settings_of(self, cache: str) -> Settings:
         return self.settings.get(cache, NO_SETTINGS)
@@ -419,6 +434,22 @@ class CacheMachine(StateMachine):
         self._put(name, Row(moment.number, value, deadline_us))
         return Incremented(number, moment.number)
 
+    def _count(self, moment: Moment, operation: Count) -> Result:
+        change = self.change_by(operation, moment.real_time_us)
+        if isinstance(change, Failure):
+            return change
+        name = (operation.cache, operation.key)
+        row = self._live(name, moment.real_time_us)
+        if change.value is None:
+            return msgspec.structs.replace(change.result, version=row.version if row else 0)
+        if (failure := self._no_room(name, change.value)) is not None:
+            return failure
+        deadline_us = row.deadline_us if row is not None else 0
+        if change.ttl_us:
+            deadline_us = moment.real_time_us + change.ttl_us
+        self._put(name, Row(moment.number, change.value, deadline_us))
+        return msgspec.structs.replace(change.result, version=moment.number)
+
     def _touch(self, moment: Moment, operation: Touch) -> Result:
         name = (operation.cache, operation.key)
         row = self.lookup(name)
@@ -563,6 +594,8 @@ class CacheMachine(StateMachine):
             return Taken(operation.done, operation.returned, operation.version or version)
         if operation.kind == INCREMENTED:
             return Incremented(operation.amount, version)
+        if operation.kind == TALLIED:
+            return msgspec.structs.replace(_decode_counted(operation.returned), version=version)
         return Written(operation.done, version, head=operation.head)
 
     def _saved(self, moment: Moment, operation: Saved) -> Result:
@@ -771,6 +804,7 @@ class _AnyChunk(_Chunk):
 
 
 _decode = msgspec.msgpack.Decoder(_AnyChunk).decode
+_decode_counted = msgspec.msgpack.Decoder(Counted).decode
 
 
 def _settings_chunks(settings: list[tuple[str, Settings]], reserved: int) -> Iterator[bytes]:

@@ -7,7 +7,19 @@ import pytest
 from coterie.clients.core.cache.key_cursor import FIRST_PAGE_KEYS, KeyCursor
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.home.home import TOO_MANY_READS
-from coterie.protocols.mesi.messages import READS_MAX, GetTtl, KeyList, ListKeys, Set, Ttl
+from coterie.protocols.mesi.messages import (
+    MOVING,
+    READS_MAX,
+    REFUSED,
+    UNDECIDED,
+    CheckCount,
+    Count,
+    GetTtl,
+    KeyList,
+    ListKeys,
+    Set,
+    Ttl,
+)
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.mesi.validation import validate
@@ -47,6 +59,17 @@ class Queries:
 @pytest.fixture(params=BACKENDS.values(), ids=BACKENDS)
 def home(request):
     return Queries(**request.param)
+
+
+def test_a_check_refuses_a_count_until_its_window_has_room(home):
+    count = Count(CACHE, "k", maximum=1, ttl_us=8 * SECOND, kind=MOVING)
+    home.harness.request(count, 1)
+    home.harness.run()
+    for seconds, outcome in ((7, REFUSED), (2, UNDECIDED)):
+        home.harness.now += seconds
+        home.send(CheckCount(count))
+        assert home.result().outcome == outcome
+    assert not home.harness.home.directory.holders
 
 
 def test_a_ttl_counts_down_and_grants_no_line(home):

@@ -3,7 +3,16 @@
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.messages import Clear, Configure, Delete, Set, Size
+from coterie.protocols.mesi.messages import (
+    COUNTED,
+    REFUSED,
+    Clear,
+    Configure,
+    Count,
+    Delete,
+    Set,
+    Size,
+)
 from coterie.protocols.mesi.state import machine
 from coterie.protocols.plugin import Failure
 
@@ -41,6 +50,20 @@ def test_whoever_fills_the_memory_is_refused_first(node, kind):
     cluster.call(1, Clear("results"))
     assert cluster.call(1, Set("results", "k", bytes(100_000))).done
     assert not memory.proposed
+
+
+def test_a_full_cache_refuses_only_the_counts_that_grow():
+    cluster, _ = limited()
+    cluster.call(1, Count("results", "slots"))
+    fill(cluster)
+    for size in (500, 0):
+        for n in range(40):
+            cluster.call(1, Set("results", f"{size}/{n}", bytes(size)))
+    assert cluster.call(1, Count("results", "new")).code is Code.FULL
+    growing = [cluster.call(1, Count("results", "slots", id=b"%32d" % n)) for n in range(20)]
+    assert growing[-1].code is Code.FULL
+    assert cluster.call(1, Count("results", "slots")).outcome == COUNTED
+    assert cluster.call(1, Count("results", "new", maximum=0)).outcome == REFUSED
 
 
 def evicting_cache_on_a_full_node(node="n1"):

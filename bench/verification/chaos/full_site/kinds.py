@@ -275,6 +275,10 @@ async def _has_counter(lot: Lot, name: str) -> bool:
     return bool(await lot.client.cache(lot.name).get(name) == b"1")
 
 
+async def _has_count(lot: Lot, name: str) -> bool:
+    return (await lot.client.cache(lot.name).count(name, 0)).total == 1
+
+
 def _records(size: int) -> Kind:
     async def has(lot: Lot, name: str) -> bool:
         return (await lot.client.call(PLUGIN, Find(name))).size == size
@@ -369,6 +373,12 @@ KINDS = {
         [mesi.Increment],
         add=lambda lot, name: lot.client.cache(lot.name).incr(name),
         has=_has_counter,
+        free_lot=lambda lot: lot.client.cache(lot.name).clear(),
+    ),
+    "bounded-counts": Kind(
+        [mesi.Count],
+        add=lambda lot, name: lot.client.cache(lot.name).count(name, id=b"once"),
+        has=_has_count,
         free_lot=lambda lot: lot.client.cache(lot.name).clear(),
     ),
     "cache-settings": Kind(

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from .....protocols.errors import Code
 from .....protocols.mesi.messages import Settings, WriteBack
 from .....protocols.plugin import Failure, Request, Result
-from ..mix import SCHEDULED_QUEUE, SCHEDULES
+from ..mix import COUNTING_CACHES, SCHEDULED_QUEUE, SCHEDULES
 from ..node import SimulatedNode
 from ..scenario import Scenario
 from ..scheduler import Scheduler
@@ -17,6 +17,7 @@ from .base import Checker
 from .cache import CacheChecker, NodeCacheChecker
 from .cache_keys import CacheKeysChecker
 from .counter import CounterChecker
+from .counts import CountChecker
 from .events import EventChecker
 from .locks import LockChecker
 from .queue_limits import LimitChecker
@@ -53,6 +54,11 @@ class Checkers:
         self.cache_keys: CacheKeysChecker | None = None
         if listed is not None:
             self.cache_keys = CacheKeysChecker(listed, scheduler, store if listed.durable else None)
+        has_counts = scenario.caches.enabled and not scenario.caches.memory_bytes
+        self.counts = [
+            CountChecker(mode, scheduler, store if mode.durable else None)
+            for mode in (COUNTING_CACHES if has_counts else ())
+        ]
         self.settings: dict[tuple[str, int], Settings] = {}
         """The first settings that a client saw, by cache and group (0: any)."""
         self.fence_tokens: Counter[str] = Counter()

@@ -16,6 +16,7 @@ from . import (
     cache_keys,
     cache_settings,
     counter,
+    counts,
     deletions,
     events,
     idle_reader,
@@ -44,6 +45,7 @@ WORKLOADS: tuple[Workload, ...] = (
     deletions.start,
     events.start,
     lock_requests.start,
+    counts.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 
