@@ -15,14 +15,22 @@ from limits.aio import storage as aio
 from limits.errors import ConfigurationError
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
+from ..cache.counts import Count
+from ..cache.requests import TTL_MAX_S
 from ..errors import CoterieError
 from .connection import open_cache
-from .windows import CLOCK, Counters, MovingWindow, SlidingWindow
+from .migration.windows import OldWindows
+from .names import valid_name
 
 OPTIONS = ("key_prefix", "keys", "name", "timeout")
 
 DEFAULT_PREFIX = "LIMITS"
 """That of the Redis storage."""
+
+FIXED, MOVING, SLIDING = "count", "moving", "sliding"
+"""The part of a key's name that says which strategy it serves."""
+
+NO_LIMIT = 2**63 - 1
 
 
 class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
@@ -46,7 +54,8 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         except (TypeError, ValueError) as error:
             raise ConfigurationError(f"coterie storage: {error}") from error
         self.client = guarded.connection.client
-        self._counters = Counters(guarded, root)
+        self._cache, self._call, self._root = guarded.cache, guarded.breaker.call, root
+        self._old = OldWindows(guarded.cache, root)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -54,46 +63,75 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def check(self) -> bool:
         try:
-            self._counters.read([CLOCK])
+            self._call(self._cache.get, "check")
         except CoterieError:
             return False
         return True
 
     def reset(self) -> int:
-        return self._counters.reset()
+        return self._call(self._cache.delete_prefix, self._root)
 
     def clear(self, key: str) -> None:
-        self._counters.delete([self._fixed(key), *MovingWindow.names(self._counters, key)])
+        names = [self._name(FIXED, key), self._name(MOVING, key)]
+        self._call(self._cache.delete_many, names + self._call(self._old.moving_names, key))
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._counters.incr(self._fixed(key), amount, expiry)
+        ttl = min(expiry, TTL_MAX_S)
+        return self._call(self._cache.incr, self._name(FIXED, key), amount, ttl=ttl)
 
     def get(self, key: str) -> int:
-        return int(self._counters.call(self._counters.cache.get, self._fixed(key), 0))
+        return int(self._call(self._cache.get, self._name(FIXED, key), 0))
 
     def get_expiry(self, key: str) -> float:
-        return self._counters.seconds_left(self._fixed(key)) + time.time()
-
-    def _fixed(self, key: str) -> str:
-        return self._counters.name("count", key)
+        try:
+            return time.time() + (self._call(self._cache.ttl, self._name(FIXED, key)) or 0.0)
+        except KeyError:
+            return time.time()
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return MovingWindow(self._counters, key, limit, expiry).acquire(amount)
+        room = limit - self._call(self._old.moving_total, key)
+        return amount <= room and self._count(MOVING, key, expiry, amount, room).counted
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        age_s, used = MovingWindow(self._counters, key, limit, expiry).state()
-        return time.time() - age_s, used
+        count = self._count(MOVING, key, expiry)
+        total, reset_s = count.total, count.reset if count.total else expiry
+        if old_total := self._call(self._old.moving_total, key):
+            total += old_total
+            reset_s = min(reset_s, self._call(self._old.moving_reset_s, key))
+        return time.time() + reset_s - expiry, min(limit, total)
 
     def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        return SlidingWindow(self._counters, key, expiry).acquire(limit, amount)
+        room = limit - self._call(self._old.sliding, key, expiry).total
+        return amount <= room and self._count(SLIDING, key, expiry, amount, room).counted
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        return SlidingWindow(self._counters, key, expiry).state()
+        count, old = self._count(SLIDING, key, expiry), self._call(self._old.sliding, key, expiry)
+        if not (reset_s := count.reset or old.reset_s):
+            return 0, 0.0, 0, 0.0
+        weighed = count.previous * round(reset_s * 1e6) // round(min(expiry, TTL_MAX_S) * 1e6)
+        current = count.total - weighed + old.total
+        return count.previous, reset_s if count.previous else 0.0, current, reset_s + expiry
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        SlidingWindow(self._counters, key, expiry).clear()
+        old_names = self._call(self._old.sliding_names, key, expiry)
+        self._call(self._cache.delete_many, [self._name(SLIDING, key), *old_names])
+
+    def _name(self, strategy: str, key: str) -> str:
+        return valid_name(f"{self._root}{strategy}/{key}")
+
+    def _count(
+        self, strategy: str, key: str, expiry: int, by: int = 0, room: int = NO_LIMIT
+    ) -> Count:
+        return self._call(
+            self._cache.count_recent,
+            self._name(strategy, key),
+            by,
+            maximum=min(room, NO_LIMIT),
+            window=min(expiry, TTL_MAX_S),
+            sliding=strategy == SLIDING,
+        )
 
 
 def _root(key_prefix: object) -> str:
@@ -104,7 +142,7 @@ def _root(key_prefix: object) -> str:
 
 class AsyncCoterieStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
     """`CoterieStorage` for `limits.aio`. Each call runs in a thread, so that any event loop can
-    make it, and so that a cancelled hit still takes its cost back if it is refused.
+    make it.
 
     ```python
     storage = AsyncCoterieStorage("async+coterie://127.0.0.1:7001")

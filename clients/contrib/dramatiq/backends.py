@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import os
 import secrets
 from collections.abc import Callable
 from typing import Any
@@ -15,14 +13,15 @@ from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
+from ...cache.counts import Count
 from ...cache.keys import key as stored_key
 from ..site import site_at
 from ..workers.jobs import text_of
+from .barriers import FIRST_ID, Barriers
 from .cluster import call, current, finishing, poll
-from .counters import Counter, Update
 
-COUNTERS_MAX = 1_000
-"""Counters whose recent collisions a backend remembers."""
+_NOTHING = 0, ()
+"""The value of a count without additions."""
 
 
 class CoterieResultBackend(ResultBackend):
@@ -60,6 +59,11 @@ class CoterieResultBackend(ResultBackend):
         call(lambda: self.cache.set(name, data, ttl=ttl_ms / 1000))
 
 
+def _new_id() -> bytes:
+    """Identify a write, so that it counts once if its response is lost."""
+    return secrets.token_bytes(8)
+
+
 def _member_id(key: str) -> bytes | None:
     """Return an id for a message's arrival at a barrier, which is the same in each run."""
     message = finishing() or current.get()
@@ -80,35 +84,42 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
 
     def __init__(self, url: str = "coterie://") -> None:
         self.cache = site_at(url).cache("dramatiq.limits", codec="msgpack")
-        # By process too, because a forked child must not wait for its parent's threads.
-        self._counter = functools.lru_cache(COUNTERS_MAX)(lambda key, _: Counter(self.cache, key))
+        self._barriers = Barriers(self.cache)
 
     def add(self, key: str, value: int, ttl: int) -> bool:
-        return self._update(key, ttl, lambda old: value if old is None else None)
+        name, write = stored_key(key), _new_id()
+
+        def add_once() -> bool:
+            # A limiter tries this before each `incr`, so it must cost only a read.
+            if (stored := self.cache.get(name)) is None:
+                if self.cache.add(name, (int(value), (write, FIRST_ID)), ttl=ttl / 1000):
+                    return True
+                stored = self.cache.get(name, _NOTHING)
+            return write in stored[1]
+
+        return call(add_once)
 
     def incr(self, key: str, amount: int, maximum: int, ttl: int) -> bool:
-        return self._add_if(key, amount, ttl, lambda new: new <= maximum)
+        return self._count(key, amount, ttl, maximum=int(maximum)).counted
 
     def decr(self, key: str, amount: int, minimum: int, ttl: int) -> bool:
         # Only a barrier stops at 1. A limiter gives back what each run has taken.
-        member = _member_id(key) if minimum == 1 else None
-        return self._add_if(key, -amount, ttl, lambda new: new >= minimum, member)
+        if minimum != 1:
+            return self._count(key, -amount, ttl, minimum=int(minimum)).counted
+        member = _member_id(key) or _new_id()
+        return call(lambda: self._barriers.arrive(key, member, amount, ttl / 1000))
 
     def incr_and_sum(
         self, key: str, keys: Callable[[], list[str]], amount: int, maximum: int, ttl: int
     ) -> bool:
-        written = 0
-
-        def fits(new: int) -> bool:
-            nonlocal written
-            written = new
+        def room_beside_others() -> int:
             others = self.cache.get_many([stored_key(one) for one in keys() if one != key])
-            return bool(new + sum(count for count, _ in others.values()) <= maximum)
+            return int(maximum - sum(total for total, _ in others.values()))
 
-        if not self._add_if(key, amount, ttl, fits):
+        if not (count := self._count(key, amount, ttl, maximum=call(room_beside_others))):
             return False
         # Another process may have raised another key meanwhile. One of the two sees both writes.
-        if call(lambda: fits(written)):
+        if count.total <= call(room_beside_others):
             return True
         self.decr(key, amount, 0, ttl)
         return False
@@ -117,28 +128,8 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         return poll(lambda: stored_key(key) in self.cache, timeout)
 
     def wait_notify(self, key: str, ttl: int) -> None:
-        call(lambda: self.cache.set(stored_key(key), (0, ()), ttl=ttl / 1000))
+        call(lambda: self.cache.set(stored_key(key), _NOTHING, ttl=ttl / 1000))
 
-    def _add_if(
-        self,
-        key: str,
-        amount: int,
-        ttl_ms: int,
-        allows: Callable[[int], bool],
-        member: bytes | None = None,
-    ) -> bool:
-        def change(old: int | None) -> int | None:
-            new = (old or 0) + amount
-            return new if allows(new) else None
-
-        return self._update(key, ttl_ms, change, member)
-
-    def _update(
-        self,
-        key: str,
-        ttl_ms: int,
-        change: Callable[[int | None], int | None],
-        member: bytes | None = None,
-    ) -> bool:
-        update = Update(change, ttl_ms / 1000, member or secrets.token_bytes(8), bool(member))
-        return call(lambda: self._counter(key, os.getpid()).apply(update))
+    def _count(self, key: str, by: int, ttl_ms: int, **bounds: Any) -> Count:
+        name, write = stored_key(key), _new_id()
+        return call(lambda: self.cache.count(name, by, ttl=ttl_ms / 1000, id=write, **bounds))

@@ -1,6 +1,5 @@
 """What the Dramatiq adapter does beyond Dramatiq's own tests, which `.ci/dramatiq` runs."""
 
-import os
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -14,7 +13,7 @@ import coterie
 from coterie.clients.contrib.dramatiq import (
     CoterieBroker,
     CoterieRateLimiterBackend,
-    counters,
+    barriers,
 )
 from coterie.clients.contrib.dramatiq.cluster import this_thread
 
@@ -29,30 +28,64 @@ def broker(url):
     return CoterieBroker(url, middleware=[Retries()])
 
 
-@pytest.mark.parametrize("is_worker", [True, False])
-def test_a_write_whose_response_is_lost_counts_once(url, monkeypatch, is_worker):
-    backend = CoterieRateLimiterBackend(url)
-    backend.add("left", 2, 600_000)
-    cas = coterie.Cache.cas
+def lose_first_response(monkeypatch, name):
+    method = getattr(coterie.Cache, name)
 
-    def lose_response(*arguments):
-        cas(*arguments)
+    def lose_response(*arguments, **options):
+        monkeypatch.setattr(coterie.Cache, name, method)
+        method(*arguments, **options)
         raise coterie.Indeterminate("no response")
 
-    with monkeypatch.context() as patch:
-        patch.setattr(coterie.Cache, "cas", lose_response)
-        patch.setattr(this_thread, "is_worker", is_worker, raising=False)
-        if is_worker:
-            assert backend.decr("left", 1, 0, 600_000)
-        else:
-            with pytest.raises(ConnectionFailed):
-                backend.decr("left", 1, 0, 600_000)
-    assert not backend.decr("left", 2, 0, 600_000)
+    monkeypatch.setattr(coterie.Cache, name, lose_response)
+
+
+@pytest.mark.parametrize("minimum", [0, 1], ids=["limiter", "barrier"])
+@pytest.mark.parametrize("is_worker", [True, False])
+def test_a_write_whose_response_is_lost_counts_once(url, monkeypatch, is_worker, minimum):
+    backend = CoterieRateLimiterBackend(url)
+    backend.add("left", 3, 600_000)
+    lose_first_response(monkeypatch, "count")
+    monkeypatch.setattr(this_thread, "is_worker", is_worker, raising=False)
+    if is_worker:
+        assert backend.decr("left", 1, minimum, 600_000)
+    else:
+        with pytest.raises(ConnectionFailed):
+            backend.decr("left", 1, minimum, 600_000)
+    assert not backend.decr("left", 3, 0, 600_000)
     assert backend.cache.ttl(coterie.key("left")) is not None
-    assert backend.decr("left", 1, 0, 600_000)
+    assert backend.decr("left", 2, 0, 600_000)
 
 
-@pytest.mark.parametrize("size", [3, 80])
+def test_an_add_whose_response_is_lost_knows_its_own_value(url, monkeypatch):
+    backend = CoterieRateLimiterBackend(url)
+    lose_first_response(monkeypatch, "add")
+    monkeypatch.setattr(this_thread, "is_worker", True, raising=False)
+    assert [backend.add("mutex", 1, 600_000) for _ in range(2)] == [True, False]
+
+
+def test_a_member_counts_once_if_its_id_is_moved_while_it_runs_again(url, monkeypatch):
+    backend, get = CoterieRateLimiterBackend(url), coterie.Cache.get
+    for name, value in {"IDS_KEPT": 2, "MOVE_FROM": 4, "MOVE_BY": 4}.items():
+        monkeypatch.setattr(barriers, name, value)
+    backend.cache.set(coterie.key("group"), (100, [b"created"]))
+
+    def arrive(member):
+        return barriers.Barriers(backend.cache).arrive("group", member, amount=1, ttl_s=600)
+
+    def let_others_arrive_after_the_mark_is_read(cache, key, default=None):
+        value = get(cache, key, default)
+        if key != coterie.key("group"):
+            monkeypatch.setattr(coterie.Cache, "get", get)
+            assert all(map(arrive, [b"twice", *(b"%d" % number for number in range(9))]))
+        return value
+
+    monkeypatch.setattr(coterie.Cache, "get", let_others_arrive_after_the_mark_is_read)
+    assert arrive(b"twice")
+    left, ids = backend.cache[coterie.key("group")]
+    assert left == 90 and b"twice" not in ids
+
+
+@pytest.mark.parametrize("size", [3, 80, pytest.param(1_050, marks=pytest.mark.slow)])
 def test_a_member_that_runs_again_counts_once(url, monkeypatch, size):
     barrier = Barrier(CoterieRateLimiterBackend(url), "group")
     barrier.create(size)
@@ -62,7 +95,7 @@ def test_a_member_that_runs_again_counts_once(url, monkeypatch, size):
         monkeypatch.setattr(this_thread, "finishing", message, raising=False)
         return barrier.wait(block=False)
 
-    assert not any(map(finish, [*range(size - 1), *range(size - 1)]))
+    assert not any(map(finish, [*range(size - 1), *range(0, size - 1, size // 80 or 1)]))
     assert finish("last")
 
 
@@ -77,7 +110,7 @@ def test_a_new_consumer_does_not_wait_out_an_outage(broker, monkeypatch):
 
 
 @pytest.mark.parametrize(("processes", "threads"), [(4, 8), (32, 1)])
-def test_a_member_of_a_group_costs_at_most_three_writes(url, monkeypatch, processes, threads):
+def test_a_member_of_a_group_costs_one_write(url, monkeypatch, processes, threads):
     size, writes = 320, []
 
     def counted(method):
@@ -89,7 +122,7 @@ def test_a_member_of_a_group_costs_at_most_three_writes(url, monkeypatch, proces
 
     backends = [CoterieRateLimiterBackend(url) for _ in range(processes)]
     Barrier(backends[0], "group").create(size)
-    for name in ("add", "cas", "set", "set_many", "touch"):
+    for name in ("add", "cas", "count", "set", "set_many", "touch"):
         monkeypatch.setattr(coterie.Cache, name, counted(getattr(coterie.Cache, name)))
 
     def finish(thread):
@@ -102,16 +135,4 @@ def test_a_member_of_a_group_costs_at_most_three_writes(url, monkeypatch, proces
 
     with ThreadPoolExecutor(processes * threads) as pool:
         assert sum(pool.map(finish, range(32))) == 1
-    assert len(writes) <= 3 * size
-
-
-def test_a_limiters_collisions_do_not_add_up_to_a_long_wait(url, monkeypatch):
-    backend, pauses = CoterieRateLimiterBackend(url), []
-    cas = coterie.Cache.cas
-    clock = SimpleNamespace(monotonic=lambda: len(pauses) / 1e3, sleep=pauses.append)
-    monkeypatch.setattr(counters, "time", clock)
-    monkeypatch.setattr(coterie.Cache, "cas", lambda *all: len(pauses) > 20 and cas(*all))
-    monkeypatch.setattr(counters, "SPREAD_ATTEMPTS", 0)
-    backend._counter("limit", os.getpid())._spread_s = 0.01
-    assert backend.incr("limit", 1, 1, 600_000)
-    assert len(pauses) > 20 and sum(pauses) < 0.1
+    assert len(writes) == size + 1  # The last member also announces the end.

@@ -1,0 +1,1 @@
+"""Reads what the adapters of earlier releases stored."""
