@@ -83,6 +83,8 @@ KEYS_AT_ONCE = 5_000
 """Keys of a batch that are looked up or routed without letting the loop run."""
 STEP_S = 0.005
 """How long a batch is encoded or decoded without letting the loop run."""
+INDIRECT_KEYS = 100
+"""For more keys, finding their homes costs less than reading them through a node's cache."""
 MANY_AT_ONCE = 5
 """Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
@@ -732,7 +734,11 @@ class AsyncCache(Named):
 
     async def _read_into(self, lines: dict[str, Any]) -> None:
         """Set each key of `lines` to its entry, without a near cache."""
-        plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
+        plugins = self._channel.driver.plugins
+        if len(lines) > INDIRECT_KEYS and not (PLUGIN in plugins and plugins[PLUGIN].knows_homes):
+            # Any read starts the search for the homes, which takes about as long as that read.
+            await self._read_all([node_read(self.name, next(iter(lines)), False)], mesi.Entry)
+        plugin: CacheClientPlugin | None = plugins.get(PLUGIN)
         build = plugin.home_read_many if plugin else node_read_many
         calls: list[Any] = build(self.name, list(lines), self._bounded)
         results = await self._read_all(calls, mesi.Entries, MANY_AT_ONCE)

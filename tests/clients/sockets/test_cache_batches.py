@@ -12,7 +12,15 @@ from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
 from coterie.clients.core.core import Call
 from coterie.clients.errors import error_of
 from coterie.protocols.mesi.home.volatile import OTHER_TERM
-from coterie.protocols.mesi.messages import HEAD_MARK, READS_MAX, DeleteMany, Set, SetMany
+from coterie.protocols.mesi.messages import (
+    HEAD_MARK,
+    READS_MAX,
+    DeleteMany,
+    Read,
+    ReadMany,
+    Set,
+    SetMany,
+)
 from coterie.protocols.mesi.validation import VALUE_BYTES_MAX, validate
 
 KEYS = [f"k{number}" for number in range(300)]
@@ -111,6 +119,13 @@ def test_only_the_keys_that_a_near_cache_can_keep_pass_through_it(client, name):
     assert list(cache.get_many(KEYS).items()) == list(values.items())
     assert cache.stats()["near"]["evictions"] == 0
     assert {key for _, key in cache._impl._lru.lines} == set(KEYS[-10:])
+
+
+@pytest.mark.parametrize("keys", [KEYS, KEYS[: cache_api.INDIRECT_KEYS]])
+def test_a_new_client_looks_for_the_homes_before_a_large_read(cluster, name, sent, keys):
+    with cluster.client() as client:
+        assert client.cache(name).get_many(keys) == {}
+    assert type(sent[0]) is (Read if keys is KEYS else ReadMany)
 
 
 @pytest.mark.parametrize("size", [0, BULK_BYTES // 3, VALUE_BYTES_MAX])
