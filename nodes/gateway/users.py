@@ -16,8 +16,8 @@ from ...bus.zeromq import descriptors
 from ...protocols.users.messages import User
 from ..access.control import AccessControl
 from .cluster import Cluster
-from .errors import HttpError
-from .routing import Handler, Request, Response, Route
+from .http.errors import HttpError
+from .http.routing import Handler, Request, Response, Route
 
 CLIENTS_MAX = 128
 """Beyond this, the least recently used idle client is closed."""

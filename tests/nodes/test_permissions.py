@@ -13,10 +13,11 @@ from coterie.nodes.access.audit import LINES_PER_S, RECONNECT_S
 from coterie.nodes.access.control import CATCH_UP_S, OUT_OF_DATE, AccessControl
 from coterie.nodes.access.redaction import REDACTIONS
 from coterie.nodes.engine.assembly import assemble, replicas_of
-from coterie.nodes.gateway import permissions as http
-from coterie.nodes.gateway import routing, server
+from coterie.nodes.gateway import server
 from coterie.nodes.gateway import users as http_users
-from coterie.nodes.gateway.errors import HttpError
+from coterie.nodes.gateway.http import permissions as http
+from coterie.nodes.gateway.http import routing
+from coterie.nodes.gateway.http.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.nodes.server import permissions
 from coterie.nodes.server.fair_queue import REFUSED
@@ -187,7 +188,9 @@ def test_every_request_has_a_permission():
 
 def test_every_route_has_a_permission():
     routes = Gateway(GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)._routes
-    assert {r.path for r in routes} == set(http.PERMISSIONS), "see nodes/gateway/permissions.py"
+    assert {r.path for r in routes} == set(http.PERMISSIONS), (
+        "see nodes/gateway/http/permissions.py"
+    )
     assert {r.path for r in routes if r.open} == {"/", "/static/{name}", "/health", "/live"}
 
 

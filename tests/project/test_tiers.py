@@ -101,7 +101,7 @@ def test_each_source_file_selects_tests_with_real_processes(root):
         ("protocols/mesi/home/home.py", {"clients", "compat", "simulation"}),
         ("protocols/queue/backlog/new.py", {"clients", "compat", "nodes", "simulation"}),
         ("protocols/new_protocol/plugin.py", {"compat", "nodes", "simulation"}),
-        ("nodes/gateway/locks.py", {"compat", "nodes", "simulation"}),
+        ("nodes/gateway/routes/locks.py", {"compat", "nodes", "simulation"}),
         ("clients/contrib/celery/beat.py", {"adapters", "celery", "compat"}),
         ("clients/contrib/flask.py", {"adapters", "compat"}),
         ("bench/verification/chaos/run.py", {"chaos"}),

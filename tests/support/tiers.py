@@ -132,7 +132,7 @@ PARTS = {
         "chaos/",
         """bench/verification/chaos/ bench/verification/histories/
         bus/limits/ bus/zeromq/options.py clients/core/sending/reservations.py nodes/*memory
-        nodes/gateway/idempotency.py nodes/gateway/uploads.py
+        nodes/gateway/http/idempotency.py nodes/gateway/http/uploads.py
         nodes/server/fair_queue.py protocols/*memory protocols/*quotas.py protocols/limits/
         protocols/raft/snapshotting/""",
     ),

@@ -26,10 +26,10 @@ from ....protocols.mesi.messages import (
 )
 from ....protocols.users.rules import CACHE, Rights
 from ..cluster import Cluster
+from ..routes.queries import Named, view
 from .listing import Listing, Pages, Shared, select
 from .locks import LocalReplica
 from .previews import PREVIEW_BYTES, preview
-from .queries import Named, view
 
 TTL_WAIT_S = 1.0
 """A key's holders must show even while its store is down."""

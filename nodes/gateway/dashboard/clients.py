@@ -12,8 +12,8 @@ from ....clients.config.key_files import KeyPath
 from ....protocols.session.messages import ClientList, ListClients
 from ....protocols.users.rules import Rights
 from ...admin.probe import NodeProbe, find_members
+from ..routes.queries import view
 from .listing import Listing, Shared, select
-from .queries import view
 
 WAIT_S = 1.0
 

@@ -10,10 +10,10 @@ import msgspec
 from ....protocols.coordination.store import ELECTION, SEMAPHORE, Key
 from ....protocols.coordination.table import CoordinationTable
 from ....protocols.users.rules import LOCK, Rights
+from ..routes.queries import view
 from .listing import Listing, select
 from .locks import CLAIMS_LISTED, LocalReplica
 from .previews import preview
-from .queries import view
 
 VALUE_BYTES = 200
 

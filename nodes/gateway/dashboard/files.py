@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from importlib.resources import files
 
-from ..errors import HttpError
-from ..openapi import parameter
-from ..routing import Request, Response, route
+from ..http.errors import HttpError
+from ..http.openapi import parameter
+from ..http.routing import Request, Response, route
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "

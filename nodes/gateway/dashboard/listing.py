@@ -13,7 +13,7 @@ from typing import Any, Generic, Literal, TypeVar
 import msgspec
 
 from ....protocols.users.rules import READ, Rights
-from .queries import Count, Limit
+from ..routes.queries import Count, Limit
 
 SLICE = 2_000
 PAGE_S = 0.1

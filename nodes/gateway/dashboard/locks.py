@@ -25,9 +25,9 @@ from ....protocols.users.rules import LOCK, READ, Rights
 from ...access.redaction import HIDDEN
 from ...engine.engine import Engine
 from ..cluster import Cluster
-from ..routing import Request
+from ..http.routing import Request
+from ..routes.queries import Affected, Count, Limit, Named, view
 from .listing import Listing, select
-from .queries import Affected, Count, Limit, Named, view
 
 CLAIMS_LISTED = 3
 EDGES_PER_LOCK = 6

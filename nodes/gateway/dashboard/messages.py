@@ -11,10 +11,10 @@ from msgspec import UNSET, Meta, UnsetType
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.views import PeekedMessage, peeked
 from ....protocols.queue.messages import LAST_POSITION, Peek, Peeked
-from ..errors import HttpError, as_bad_request
-from ..locks import operation_number
+from ..http.errors import HttpError, as_bad_request
+from ..routes.locks import operation_number
+from ..routes.queries import Limit, Named
 from .previews import PREVIEW_BYTES, preview
-from .queries import Limit, Named
 
 PEEK_MAX = 1_000
 _SELECTORS = ("dead", "retrying", "delayed", "id", "key")

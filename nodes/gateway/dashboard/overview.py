@@ -25,10 +25,10 @@ from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_index
 from ...admin.upgrades import UnfinishedUpgrade, unfinished_upgrade
 from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
-from ..about import StoreHealth
 from ..cluster import Cluster
+from ..routes.about import StoreHealth
+from ..routes.queries import NoQuery, view
 from .listing import Shared
-from .queries import NoQuery, view
 
 PAUSE_S = 0.1
 """Between the samples that confirm an outage."""

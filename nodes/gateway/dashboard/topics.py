@@ -10,8 +10,8 @@ import msgspec
 from ....protocols.users.rules import Rights
 from ...admin.report import TopicCounts, Topics
 from ...admin.status import Status
+from ..routes.queries import view
 from .listing import Listing, select
-from .queries import view
 
 
 class TopicListing(Listing):

@@ -12,7 +12,8 @@ import pytest
 
 from coterie import TopicMessage
 from coterie.clients.core.topics.records import Subscriber
-from coterie.nodes.gateway import server, shared_topics, topics
+from coterie.nodes.gateway import server, shared_topics
+from coterie.nodes.gateway.routes import topics
 from coterie.protocols.allowances import Allowance
 
 from support.fixtures import path_name  # noqa: F401

@@ -22,16 +22,17 @@ from coterie.clients.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.nodes.gateway import guard, paths, principals, slips
+from coterie.nodes.gateway import principals
 from coterie.nodes.gateway.dashboard.files import POLICY
-from coterie.nodes.gateway.errors import HttpError, to_http_error
-from coterie.nodes.gateway.idempotency import IdempotencyCache
-from coterie.nodes.gateway.locks import LockBody, LockRoutes
-from coterie.nodes.gateway.openapi import document
-from coterie.nodes.gateway.queues import QueueRoutes
-from coterie.nodes.gateway.routing import Request, Router, routes_of
+from coterie.nodes.gateway.http import guard, paths, slips
+from coterie.nodes.gateway.http.errors import HttpError, to_http_error
+from coterie.nodes.gateway.http.idempotency import IdempotencyCache
+from coterie.nodes.gateway.http.openapi import document
+from coterie.nodes.gateway.http.routing import Request, Router, routes_of
+from coterie.nodes.gateway.routes.locks import LockBody, LockRoutes
+from coterie.nodes.gateway.routes.queues import QueueRoutes
+from coterie.nodes.gateway.routes.sessions import SessionBody, SessionRoutes
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
-from coterie.nodes.gateway.sessions import SessionBody, SessionRoutes
 from coterie.protocols.allowances import Allowance
 
 

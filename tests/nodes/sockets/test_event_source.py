@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from coterie.nodes.gateway import acceptor, routing, server
+from coterie.nodes.gateway import server
+from coterie.nodes.gateway.http import acceptor, routing
 
 from support.fixtures import path_name  # noqa: F401
 from support.own_gateway import at_own_gateway

@@ -11,9 +11,9 @@ import pytest
 from aiohttp import web
 
 import coterie
-from coterie.nodes.gateway import guard, replies, uploads
-from coterie.nodes.gateway.connections import CONNECTIONS_MAX, Listener
-from coterie.nodes.gateway.routing import BODY_BYTES_MAX
+from coterie.nodes.gateway.http import guard, replies, uploads
+from coterie.nodes.gateway.http.connections import CONNECTIONS_MAX, Listener
+from coterie.nodes.gateway.http.routing import BODY_BYTES_MAX
 from coterie.protocols.allowances import Allowance
 
 from support.http_client import (

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import uvloop
 
-from coterie.nodes.gateway import acceptor, connections, server
-from coterie.nodes.gateway.certificate import Certificate
-from coterie.nodes.gateway.routing import Response
+from coterie.nodes.gateway import server
+from coterie.nodes.gateway.http import acceptor, connections
+from coterie.nodes.gateway.http.certificate import Certificate
+from coterie.nodes.gateway.http.routing import Response
 from coterie.nodes.memory.buffers import Buffers
 from coterie.nodes.memory.shares import LEAST, SMALLEST_NODE_BYTES, Shares
 

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie.nodes.gateway import paths
 from coterie.nodes.gateway.cluster import Cluster
-from coterie.nodes.gateway.idempotency import IdempotencyCache
-from coterie.nodes.gateway.plugins import PluginRoutes
-from coterie.nodes.gateway.routing import Request
+from coterie.nodes.gateway.http import paths
+from coterie.nodes.gateway.http.idempotency import IdempotencyCache
+from coterie.nodes.gateway.http.routing import Request
+from coterie.nodes.gateway.routes.plugins import PluginRoutes
 from coterie.protocols.allowances import Allowance
 
 from support.clusters import new_cluster

@@ -7,11 +7,11 @@ import json
 from typing import Any
 
 import coterie
-from coterie.nodes.gateway import paths
 from coterie.nodes.gateway.cluster import Cluster
-from coterie.nodes.gateway.idempotency import IdempotencyCache
-from coterie.nodes.gateway.queues import QueueRoutes
-from coterie.nodes.gateway.routing import Request
+from coterie.nodes.gateway.http import paths
+from coterie.nodes.gateway.http.idempotency import IdempotencyCache
+from coterie.nodes.gateway.http.routing import Request
+from coterie.nodes.gateway.routes.queues import QueueRoutes
 from coterie.protocols.allowances import Allowance
 
 from support.fixtures import module_client, path_name  # noqa: F401

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import HttpVersion11, web
 
-from coterie.nodes.gateway.replies import HEADERS, Reply
+from coterie.nodes.gateway.http.replies import HEADERS, Reply
 
 from support.processes import DEADLINE_S
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from coterie.nodes.gateway import connections, replies
-from coterie.nodes.gateway.certificate import Certificate
+from coterie.nodes.gateway.http import connections, replies
+from coterie.nodes.gateway.http.certificate import Certificate
 from coterie.protocols.allowances import Allowance
 
 from support.fixtures import certificate_files  # noqa: F401

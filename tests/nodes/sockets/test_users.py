@@ -7,8 +7,8 @@ import pytest
 
 from coterie.clients.config import key_files as keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
-from coterie.nodes.gateway import permissions
-from coterie.nodes.gateway.certificate import Certificate
+from coterie.nodes.gateway.http import permissions
+from coterie.nodes.gateway.http.certificate import Certificate
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 
 from support.fixtures import certificate_files, secure_cluster  # noqa: F401

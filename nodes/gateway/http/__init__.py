@@ -1,0 +1,1 @@
+"""The gateway's HTTP plumbing: connections, limits, parsing, checks and the OpenAPI document."""

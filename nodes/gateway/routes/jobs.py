@@ -1,0 +1,210 @@
+"""Cancels and moves waiting messages, and manages a queue's schedules."""
+
+from __future__ import annotations
+
+import base64
+from time import time_ns
+from typing import Annotated, Any
+
+import msgspec
+
+from ....clients.queues.keyed import KeyedQueue
+from ....clients.queues.queue import AsyncQueue
+from ....clients.queues.schedules import Schedule, describe_schedule
+from ....protocols.queue.bounds import EVERY_MIN_US
+from ....protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
+from ..cluster import Cluster
+from ..http.errors import HttpError, as_bad_request
+from ..http.idempotency import digest_of
+from ..http.openapi import query
+from ..http.routing import Request, Response, route
+from .batches import text_or_binary
+from .locks import operation_number
+from .queries import NAME, Affected, name_in_query
+from .queue_batches import Label, Priority, Ttl
+from .queues import DAYS_S, require_queue
+
+_LABEL: dict[str, Any] = {"minLength": 1, "maxLength": 255}
+SELECTION = (
+    query("id", "the ids of the messages, separated by commas"),
+    query("key", "in place of `id`, the key of a message", **_LABEL),
+)
+DELAY = query(
+    "delay", "seconds from now until the messages are due",
+    required=True, type="number", minimum=0, maximum=DAYS_S,
+)  # fmt: skip
+SCHEDULE = query("schedule", "the name of the schedule", required=True, **_LABEL)
+AFTER = query("after", "the `next` of the previous page", **_LABEL)
+ERRORS = (404, 408, 409, 413, 415)
+"""Of a POST that takes no body. Some of them refuse one."""
+
+
+class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
+    """It has either `cron`, in `timezone` (by default UTC), or the seconds `every`. The other
+    fields describe each run's message, which has either `body` or `body_base64`."""
+
+    cron: Label | None = None
+    every: Annotated[float, msgspec.Meta(ge=EVERY_MIN_US / 1e6, le=DAYS_S)] | None = None
+    timezone: Label | None = None
+    body: str | None = None
+    body_base64: bytes | None = None
+    headers: dict[str, str] | None = None
+    ttl: Ttl | None = None
+    priority: Priority = 0
+    group: Label | None = None
+
+
+class StoredSchedule(msgspec.Struct, omit_defaults=True):
+    """`next_at` is the next run's Unix time. A body that is not UTF-8 is in `body_base64`."""
+
+    name: str
+    cron: str | None
+    every: float | None
+    timezone: str | None
+    next_at: float
+    ttl: float | None
+    priority: int
+    group: str | None
+    headers: dict[str, str]
+    body: str | None = None
+    body_base64: str | None = None
+
+
+class SchedulePage(msgspec.Struct, omit_defaults=True):
+    """If further schedules follow, `next` is the `after` that lists them."""
+
+    items: list[StoredSchedule]
+    next: str | None = None
+
+
+class ScheduleDeleted(msgspec.Struct):
+    """`deleted` is false if there was no such schedule."""
+
+    deleted: bool
+
+
+class ExtraRun(msgspec.Struct):
+    """The id of the message that was put."""
+
+    id: str
+
+
+class JobRoutes:
+    """A change looks for its queue only if it had no effect, which saves a round trip."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, errors=ERRORS)
+    async def cancel(self, request: Request) -> Response:
+        """Delete ready or delayed messages. One that is counted never starts."""
+        queue = self._cluster.queue(name_in_query(request), request)
+        with as_bad_request():
+            count = await queue.cancel(_ids(request), key=request.query.get("key"))
+        if not count:
+            await require_queue(queue)
+        return Response(Affected(count))
+
+    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, errors=ERRORS)
+    async def reschedule(self, request: Request) -> Response:
+        """Give ready or delayed messages a new delay. With 0, they are ready at once."""
+        queue = self._cluster.queue(name_in_query(request), request)
+        if (delay := request.duration("delay")) is None:
+            raise _missing("delay")
+        with as_bad_request():
+            count = await queue.reschedule(_ids(request), key=request.query.get("key"), delay=delay)
+        if not count:
+            await require_queue(queue)
+        return Response(Affected(count))
+
+    @route(
+        "POST /api/queue/schedule",
+        StoredSchedule,
+        NAME,
+        SCHEDULE,
+        body=ScheduleBody,
+        errors=[409],
+        is_batch=True,
+    )
+    async def schedule(self, request: Request) -> Response:
+        """Add or replace a schedule, and create its queue if necessary."""
+        queue = self._cluster.queue(name_in_query(request), request)
+        given = msgspec.structs.asdict(request.json(ScheduleBody))
+        if (given["cron"] is None) == (given["every"] is None):
+            raise HttpError(400, "BadRequest", "give either `cron` or `every`")
+        with as_bad_request():
+            body = text_or_binary("body", given.pop("body"), given.pop("body_base64"))
+            stored = await queue.schedule(_schedule_name(request), body, **given)
+        return Response(_shown(stored))
+
+    @route("GET /api/queue/schedules", SchedulePage, NAME, AFTER, errors=[404, 409])
+    async def schedules(self, request: Request) -> Response:
+        """List a queue's schedules by name, up to 1,000 and about 1 MiB at a time."""
+        queue = self._cluster.queue(name_in_query(request))
+        listing = ListSchedules(queue.name, request.query.get("after", ""))
+        page: ScheduleList = await queue._request(listing, ScheduleList, ScheduleList(()))
+        if not page.schedules:
+            await require_queue(queue)
+        items = [_shown(describe_schedule(one, None)) for one in page.schedules]
+        return Response(SchedulePage(items, items[-1].name if page.more else None))
+
+    @route("POST /api/queue/schedule/run", ExtraRun, NAME, SCHEDULE, errors=ERRORS)
+    async def run(self, request: Request) -> Response:
+        """Put a schedule's message now. The time of its next run stays as it is."""
+        queue, schedule = self._cluster.queue(name_in_query(request)), _schedule_name(request)
+        row = await _row_of(queue, schedule)
+        headers = (*row.headers, (SCHEDULE_HEADER, schedule))
+        run = msgspec.structs.replace(row, headers=headers, wall_us=time_ns() // 1_000)
+        once = request.idempotency_key()
+        put = KeyedQueue(queue, digest_of(request)).put if once else queue._put_rows
+        return Response(ExtraRun(str((await put((run,)))[0])))
+
+    @route("POST /api/queue/unschedule", ScheduleDeleted, NAME, SCHEDULE, errors=ERRORS)
+    async def unschedule(self, request: Request) -> Response:
+        """Delete a schedule. The messages that it has put stay."""
+        queue = self._cluster.queue(name_in_query(request), request)
+        if not (deleted := await queue.unschedule(_schedule_name(request))):
+            await require_queue(queue)
+        return Response(ScheduleDeleted(deleted))
+
+
+async def _row_of(queue: AsyncQueue, schedule: str) -> Row:
+    """The message that a schedule puts."""
+    after = schedule[:-1]  # A listing by name then begins shortly before it.
+    while True:
+        listing = ListSchedules(queue.name, after)
+        page: ScheduleList = await queue._request(listing, ScheduleList, ScheduleList(()))
+        for one in page.schedules:
+            if one.name == schedule:
+                return one.row
+        if not page.more or (after := page.schedules[-1].name) > schedule:
+            raise HttpError(404, "NotFound", f"there is no schedule {schedule!r}; check the name")
+
+
+def _ids(request: Request) -> list[str] | None:
+    """The ids in the query, or None if it has a key instead."""
+    given = request.query
+    if ("id" in given) == ("key" in given):
+        raise HttpError(400, "BadRequest", "give either the query parameter `id` or `key`")
+    if "key" in given:
+        return None
+    return [str(operation_number(one, "message id")) for one in given["id"].split(",")]
+
+
+def _schedule_name(request: Request) -> str:
+    if "schedule" not in request.query:
+        raise _missing("schedule")
+    return request.query["schedule"]
+
+
+def _missing(parameter: str) -> HttpError:
+    return HttpError(400, "BadRequest", f"the query parameter `{parameter}` is missing")
+
+
+def _shown(schedule: Schedule) -> StoredSchedule:
+    fields = schedule._asdict()
+    try:
+        fields["body"] = schedule.body.decode()
+    except UnicodeDecodeError:
+        fields["body_base64"] = base64.b64encode(fields.pop("body")).decode()
+    return StoredSchedule(**fields)
