@@ -155,7 +155,7 @@ def release(name: str) -> None:
 
 def _release_timed(client: Client, name: str) -> bool:
     """Free a Django lock whose timeout is pending. Return False if `name` is no such lock."""
-    from ..contrib.lock_expiry import LockExpiry, expiry_cache_name
+    from ..contrib._shared.lock_expiry import LockExpiry, expiry_cache_name
 
     for scope in [name[:end] for end, letter in enumerate(name) if letter == "/"]:
         try:

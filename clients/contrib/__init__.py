@@ -1,1 +1,1 @@
-"""Adapters for other frameworks. All but `otel` use only the public API."""
+"""Adapters for other frameworks, one for each module or folder. `_shared` has their helpers."""

@@ -17,14 +17,14 @@ from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-u
 
 from ..arguments import check_many
 from ..errors import TRANSIENT_ERRORS
-from .connection import CACHE_OPTIONS, CLIENT_OPTIONS
-from .lock_expiry import LockExpiry, expiry_cache_name
-from .names import valid_name
-from .objects import ObjectCache, clamp_ttl
-from .patterns import escape
+from ._shared.connection import CACHE_OPTIONS, CLIENT_OPTIONS
+from ._shared.lock_expiry import LockExpiry, expiry_cache_name
+from ._shared.names import valid_name
+from ._shared.objects import ObjectCache, clamp_ttl
+from ._shared.patterns import escape
 
 if TYPE_CHECKING:
-    from .redis_lock import RedisStyleLock
+    from ._shared.redis_lock import RedisStyleLock
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -301,7 +301,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         thread_local: bool = True,
     ) -> RedisStyleLock:
         """Return a cluster-wide lock. The arguments are django-redis's; `sleep` is unused."""
-        from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
+        from ._shared.redis_lock import RedisStyleLock  # importing redis-py would slow every start
 
         connection, scope = self._cache.connection, self._cache.lock_scope
         _, expiries, breaker = connection.cache({"name": expiry_cache_name(scope)})

@@ -9,8 +9,8 @@ from typing import Any, TypeAlias
 
 from flask_caching.backends.base import BaseCache
 
-from .objects import ObjectCache, clamp_ttl
-from .patterns import escape
+from ._shared.objects import ObjectCache, clamp_ttl
+from ._shared.patterns import escape
 
 Timeout: TypeAlias = int | timedelta | None
 

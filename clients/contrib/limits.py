@@ -18,9 +18,9 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from ..cache.counts import Count
 from ..cache.requests import TTL_MAX_S
 from ..errors import CoterieError
-from .connection import open_cache
-from .migration.windows import OldWindows
-from .names import valid_name
+from ._shared.connection import open_cache
+from ._shared.migration.windows import OldWindows
+from ._shared.names import valid_name
 
 OPTIONS = ("key_prefix", "keys", "name", "timeout")
 

@@ -10,8 +10,8 @@ import pytest
 from limits import parse
 from limits.strategies import STRATEGIES
 
+from coterie.clients.contrib._shared.migration import windows
 from coterie.clients.contrib.limits import CoterieStorage
-from coterie.clients.contrib.migration import windows
 
 from support.releases import PREVIOUS, PROGRAMS, Installation
 from support.time_travel import age_cache

@@ -18,7 +18,7 @@ ADAPTERS = [
     (".clients.contrib.flask", "CoterieCache"),
     (".clients.contrib.limits", "AsyncCoterieStorage"),
     (".clients.contrib.limits", "CoterieStorage"),
-    (".clients.contrib.redis_lock", "RedisStyleLock"),
+    (".clients.contrib._shared.redis_lock", "RedisStyleLock"),
 ]
 
 

@@ -50,9 +50,10 @@ SLOW_IN_THE_GATE = """
 
 COUNT_AS_SLOW = """
     bench/verification/test_fuzz.py bus/sockets/test_relay.py bus/sockets/test_watchdog.py
-    clients/contrib/celery/*/ clients/contrib/test_frozen_time.py clients/contrib/workers/
-    clients/contrib/test_large_values.py clients/contrib/test_limits.py
-    clients/contrib/test_outages.py clients/sockets/test_background_acks.py
+    clients/contrib/celery/*/ clients/contrib/test_frozen_time.py clients/contrib/*/workers/
+    clients/contrib/django_tasks/ clients/contrib/dramatiq/ clients/contrib/taskiq/
+    clients/contrib/_shared/test_large_values.py clients/contrib/test_limits.py
+    clients/contrib/_shared/test_outages.py clients/sockets/test_background_acks.py
     clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
     clients/sockets/test_lock_job.py clients/sockets/test_memoize_attempts.py docker/
     nodes/sockets/test_redis_store.py nodes/sockets/test_typed_input.py simulation/test_health.py
@@ -67,7 +68,7 @@ COUNT_AS_SLOW = """
 
 RUN_APART = """
     chaos/test_full_site.py chaos/test_strict.py docker/test_compose.py docker/test_systemd.py
-    clients/contrib/workers/*django
+    clients/contrib/django_tasks/ clients/contrib/*/workers/*django
 """
 """Slow tests that need quiet cores or another environment. `--part` leaves them out, and their
 part runs them by name."""
@@ -84,7 +85,7 @@ PARTS = {
     ),
     "celery": Part(
         "clients/contrib/celery/ contract/test_celery",
-        "clients/contrib/celery/ clients/contrib/workers/ */selecting/ .ci/celery",
+        "clients/contrib/celery/ clients/contrib/_shared/ */selecting/ .ci/celery",
     ),
     "adapters": Part(
         "clients/contrib/",

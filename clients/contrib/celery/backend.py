@@ -29,7 +29,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full, TooLarge
-from ..large_values import check_size
+from .._shared.large_values import check_size
 from .cluster import cluster_at, stored_name
 from .deferred import CHORDS, RESULTS, Deferred
 from .options import refuse_slips, require_encryption

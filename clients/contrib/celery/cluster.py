@@ -11,10 +11,10 @@ from ....protocols.queue.messages import Declaration
 from ...cache.cache import AsyncCache, Cache
 from ...queues.queue import Queue
 from ...queues.requests import library_declaration
-from ..breaker import Breaker
-from ..names import valid_name
-from ..site import PerUrl, Site
-from ..urls import QUEUE_DEFAULTS
+from .._shared.breaker import Breaker
+from .._shared.names import valid_name
+from .._shared.site import PerUrl, Site
+from .._shared.urls import QUEUE_DEFAULTS
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outbox import Outbox

@@ -24,7 +24,7 @@ from ....protocols.queue.bounds import BODY_BYTES_MAX, LATER_MAX_US
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
 from ...queues.queue import Queue
-from ..workers.jobs import describe
+from .._shared.workers.jobs import describe
 from .broker.arguments import UNLIMITED_DELIVERIES
 from .broker.delivery import release_soon
 from .cluster import Cluster, stored_name

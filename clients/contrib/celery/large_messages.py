@@ -25,7 +25,7 @@ from ....bus.timers import monotonic
 from ....protocols.queue.bounds import BODY_BYTES_MAX
 from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge
 from ...queues.queue import PEEK_MAX, Queue
-from ..large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
+from .._shared.large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
 from .cluster import Cluster, stored_name
 
 logger = logging.getLogger("coterie.celery")

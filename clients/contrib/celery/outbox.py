@@ -25,7 +25,7 @@ from ...queues.queue import AsyncQueue, Queue
 from ...runtime import forks, lifecycle
 from ...runtime.channel import Channel, on_loop
 from ...runtime.sync_api import blocking
-from ..breaker import Breaker
+from .._shared.breaker import Breaker
 
 logger = logging.getLogger("coterie.celery")
 

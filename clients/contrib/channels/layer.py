@@ -20,7 +20,7 @@ from ...config.key_files import KeyPath
 from ...errors import CLOSED, CoterieError
 from ...runtime import forks
 from ...runtime.handle import Handle
-from ..connection import open_connection
+from .._shared.connection import open_connection
 from .mailboxes import Mailboxes
 from .named import NamedChannels
 from .options import parse_hosts

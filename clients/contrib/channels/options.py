@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ..urls import parse_url
+from .._shared.urls import parse_url
 
 
 def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dict[str, Any]]:

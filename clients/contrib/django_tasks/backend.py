@@ -10,8 +10,8 @@ from django.utils import timezone  # type: ignore[import-untyped]
 
 from ...cache.cache import Cache
 from ...errors import TooLarge
-from ..site import Site, site_at
-from ..workers.waiting import Patience
+from .._shared.site import Site, site_at
+from .._shared.workers.waiting import Patience
 from . import edits, ids, options
 from .api import (
     BaseTaskBackend,

@@ -18,7 +18,7 @@ import secrets
 from ...cache.cache import Cache
 from ...cache.keys import key
 from ...errors import Full
-from ..workers.jobs import COPY_TTL_S, DELAY_MAX_S
+from .._shared.workers.jobs import COPY_TTL_S, DELAY_MAX_S
 from . import ids
 from .records import Record
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
-from ..workers.jobs import copy_key
+from .._shared.workers.jobs import copy_key
 from .finder import Finder, Located
 from .records import COPIES
 from .sender import put_of

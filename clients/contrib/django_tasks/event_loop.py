@@ -17,7 +17,7 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
-from ..workers.waiting import in_thread
+from .._shared.workers.waiting import in_thread
 
 
 class _CallersThread(Executor):

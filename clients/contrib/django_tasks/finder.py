@@ -18,8 +18,8 @@ from typing import NamedTuple
 from ...errors import CoterieError
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
-from ..site import Site
-from ..workers.unclaimed import UNCLAIMED_S
+from .._shared.site import Site
+from .._shared.workers.unclaimed import UNCLAIMED_S
 from . import ids
 from .claims import Claims
 from .deaths import died_at, mark_dead, search_dead_letters

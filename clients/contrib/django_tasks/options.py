@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ..urls import parse_worker_url
-from ..workers.jobs import DELAY_MAX_S
+from .._shared.urls import parse_worker_url
+from .._shared.workers.jobs import DELAY_MAX_S
 
 NUMBERS = {"RESULT_TTL": 86_400, "RETRIES": 0, "RETRY_DELAY": 1, "TIME_LIMIT": 0}
 """With their defaults. Times are in seconds."""

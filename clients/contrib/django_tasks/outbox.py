@@ -25,8 +25,8 @@ from weakref import WeakValueDictionary
 from django import db  # type: ignore[import-untyped]
 from django.db import transaction  # type: ignore[import-untyped]
 
-from ..workers.jobs import describe
-from ..workers.waiting import OUTAGE_ERRORS, Patience
+from .._shared.workers.jobs import describe
+from .._shared.workers.waiting import OUTAGE_ERRORS, Patience
 from . import ids
 from .records import Record
 from .table import TABLE, Row, Table, in_transaction, is_installed, may_have_table

@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 from django.conf import settings  # type: ignore[import-untyped]
 from django.utils.module_loading import import_string  # type: ignore[import-untyped]
 
-from ..workers.jobs import DELAY_MAX_S
+from .._shared.workers.jobs import DELAY_MAX_S
 from .api import BaseTask, InvalidTask, TaskError, normalize_json, tasks
 
 COPIES = "tasks.retries"

@@ -13,8 +13,8 @@ from django import db  # type: ignore[import-untyped]
 
 from ...errors import CoterieError, Empty, StaleLease
 from ...queues.consumer import Consumer
-from ..workers.jobs import Source, describe
-from ..workers.waiting import OUTAGE_ERRORS, WORKER, in_thread, logger
+from .._shared.workers.jobs import Source, describe
+from .._shared.workers.waiting import OUTAGE_ERRORS, WORKER, in_thread, logger
 from .options import limits_of
 from .records import COPIES
 from .schedules import RENEW_S, Schedules

@@ -20,8 +20,8 @@ from django.utils.module_loading import import_string  # type: ignore[import-unt
 from ...cache.keys import key
 from ...queues.message import Message
 from ...queues.views import PeekedMessage
-from ..site import Site
-from ..workers.jobs import describe
+from .._shared.site import Site
+from .._shared.workers.jobs import describe
 from . import ids
 from .records import Record, time_text
 

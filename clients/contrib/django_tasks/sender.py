@@ -8,9 +8,9 @@ from functools import partial
 
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
-from ..site import Site
-from ..workers.jobs import Put
-from ..workers.waiting import Patience
+from .._shared.site import Site
+from .._shared.workers.jobs import Put
+from .._shared.workers.waiting import Patience
 from . import ids
 from .claims import Claims
 from .records import Record

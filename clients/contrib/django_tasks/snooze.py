@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from ..workers.jobs import DELAY_MAX_S
+from .._shared.workers.jobs import DELAY_MAX_S
 
 
 class Snooze(Exception):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ...cache.cache import Cache
 from ...cache.keys import key
 from ...errors import Full, TooLarge
-from ..workers.jobs import COPY_TTL_S, DELAY_MAX_S
+from .._shared.workers.jobs import COPY_TTL_S, DELAY_MAX_S
 from .records import Record
 
 

@@ -16,8 +16,8 @@ from ...errors import CoterieError, Full, TooLarge
 from ...queues.jitter import with_jitter
 from ...queues.message import Message
 from ...queues.time_limit import CLEANUP_S, TimeLimit
-from ..workers.jobs import DELAY_MAX_S, Job, Source, describe
-from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
+from .._shared.workers.jobs import DELAY_MAX_S, Job, Source, describe
+from .._shared.workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
 from .api import normalize_json
 from .backend import CoterieBackend
 from .deaths import WorkerLost

@@ -15,8 +15,8 @@ from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.counts import Count
 from ...cache.keys import key as stored_key
-from ..site import site_at
-from ..workers.jobs import text_of
+from .._shared.site import site_at
+from .._shared.workers.jobs import text_of
 from .barriers import FIRST_ID, Barriers
 from .cluster import call, current, finishing, poll
 

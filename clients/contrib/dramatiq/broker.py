@@ -13,8 +13,15 @@ from dramatiq.middleware import TimeLimit
 
 from ...errors import Timeout
 from ...queues.queue import Queue
-from ..site import site_at
-from ..workers.jobs import DELAY_MAX_S, PRIORITY_MAX, PRIORITY_MIN, TEXT_CHARACTERS, Put, Source
+from .._shared.site import site_at
+from .._shared.workers.jobs import (
+    DELAY_MAX_S,
+    PRIORITY_MAX,
+    PRIORITY_MIN,
+    TEXT_CHARACTERS,
+    Put,
+    Source,
+)
 from . import threads
 from .cluster import call, current, finishing, in_actor, in_worker, running, this_thread
 from .consumer import IDENTITY, Consumer, Delivery, check_numbers, number_of, seconds_until_due

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import dramatiq
 
-from ..workers.waiting import OUTAGE_ERRORS, ROOM_WAIT_S, Patience
+from .._shared.workers.waiting import OUTAGE_ERRORS, ROOM_WAIT_S, Patience
 from . import threads
 
 FIRST_POLL_S, POLL_MAX_S = 0.005, 0.1

@@ -13,8 +13,8 @@ from typing import Any
 import dramatiq
 from dramatiq.middleware import SkipMessage
 
-from ..workers.intake import Intake
-from ..workers.jobs import Job, Put, Source, describe
+from .._shared.workers.intake import Intake
+from .._shared.workers.jobs import Job, Put, Source, describe
 
 IDENTITY = "coterie_identity"
 """The option by which a retry or a pipeline's next step counts as the same member of a group."""

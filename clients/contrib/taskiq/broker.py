@@ -10,9 +10,9 @@ from functools import partial
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware
 
 from ...errors import CoterieError
-from ..site import Site
-from ..workers.jobs import Put, describe
-from ..workers.waiting import ROOM_WAIT_S, Patience, in_thread
+from .._shared.site import Site
+from .._shared.workers.jobs import Put, describe
+from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
 from .listener import Listener

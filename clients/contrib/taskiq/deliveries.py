@@ -16,8 +16,8 @@ from typing import Any
 from taskiq import TaskiqMessage, TaskiqMiddleware, TaskiqResult
 from taskiq.exceptions import NoResultError
 
-from ..workers.jobs import Job, Put, describe
-from ..workers.waiting import logger
+from .._shared.workers.jobs import Job, Put, describe
+from .._shared.workers.waiting import logger
 from .listener import Listener
 
 current: ContextVar[Delivery | None] = ContextVar("coterie_delivery", default=None)

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from ..site import Site
-from ..workers.intake import Intake
-from ..workers.jobs import Job, Source
-from ..workers.waiting import WORKER, in_thread
+from .._shared.site import Site
+from .._shared.workers.intake import Intake
+from .._shared.workers.jobs import Job, Source
+from .._shared.workers.waiting import WORKER, in_thread
 
 BATCH_MAX = 100
 BATCH_S = 0.1

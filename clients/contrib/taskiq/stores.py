@@ -16,8 +16,8 @@ from ...arguments import to_seconds
 from ...cache.cache import AsyncCache
 from ...cache.keys import key
 from ...errors import CoterieError, TooLarge
-from ..site import Site
-from ..workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
+from .._shared.site import Site
+from .._shared.workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
 from .deliveries import current, in_worker
 
 T = TypeVar("T")

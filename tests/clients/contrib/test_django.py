@@ -5,8 +5,8 @@ import uuid
 
 import pytest
 
+from coterie.clients.contrib._shared.names import valid_name
 from coterie.clients.contrib.django import CoterieCache
-from coterie.clients.contrib.names import valid_name
 
 from support.clusters import new_cluster
 

@@ -7,9 +7,9 @@ import importlib.util
 import pytest
 
 import coterie
-from coterie.clients.contrib.urls import parse_worker_url
+from coterie.clients.contrib._shared.urls import parse_worker_url
 
-SHARED = ("workers", "site", "urls")
+SHARED = ("_shared.workers", "_shared.site", "_shared.urls")
 """Parts of all three adapters, which the same rule holds for."""
 
 RULES_OF_CONSUME = ("coterie.clients.queues.time_limit", "coterie.clients.queues.jitter")
@@ -47,11 +47,15 @@ def may_import(module, name, adapter):
     return name in coterie.__all__ and imported is getattr(coterie, name)
 
 
-@pytest.mark.parametrize("name", ["dramatiq", "taskiq", "django_tasks", "workers"])
+@pytest.mark.parametrize("name", ["dramatiq", "taskiq", "django_tasks", "_shared/workers"])
 def test_an_adapter_uses_only_public_names(root, name):
     files = list((root / "clients/contrib" / name).rglob("*.py"))
     assert files
-    for file in [*files, root / "clients/contrib/site.py", root / "clients/contrib/urls.py"]:
+    for file in [
+        *files,
+        root / "clients/contrib/_shared/site.py",
+        root / "clients/contrib/_shared/urls.py",
+    ]:
         package = ".".join(("coterie", *file.parent.relative_to(root).parts))
         assert private_uses(file.read_text(), package, name) == [], file
 

@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.bus.signals import is_from_signal
+from coterie.clients.contrib._shared.lock_expiry import LockExpiry
+from coterie.clients.contrib._shared.redis_lock import RedisStyleLock
 from coterie.clients.contrib.celery.broker.delivery import Wakeup
-from coterie.clients.contrib.lock_expiry import LockExpiry
-from coterie.clients.contrib.redis_lock import RedisStyleLock
 from coterie.clients.runtime import direct
 
 from support.clusters import new_cluster

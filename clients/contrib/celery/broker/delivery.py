@@ -20,7 +20,7 @@ from ....queues.message import Message
 from ....runtime.channel import Channel
 from ....runtime.loop_thread import LoopThread
 from ....runtime.sync_api import blocking
-from ...breaker import Breaker
+from ..._shared.breaker import Breaker
 
 logger = logging.getLogger("coterie.celery")
 

@@ -19,7 +19,7 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from ....errors import NO_RESPONSE_ERRORS
-from ...breaker import Breaker
+from ..._shared.breaker import Breaker
 from ..retries import in_worker
 
 

@@ -13,7 +13,7 @@ from .....protocols.mesi.validation import VALUE_BYTES_MAX
 from ....cache.cache import Cache
 from ....cache.requests import TTL_MAX_S, Entry
 from ....errors import TRANSIENT_ERRORS
-from ...large_values import LargeValues
+from ..._shared.large_values import LargeValues
 from ..cluster import stored_name, update
 from ..retries import Retries
 

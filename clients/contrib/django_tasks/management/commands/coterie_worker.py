@@ -17,7 +17,7 @@ from django.core.management.base import BaseCommand, CommandError  # type: ignor
 from django.utils.autoreload import run_with_reloader  # type: ignore[import-untyped]
 
 from .....errors import CoterieError
-from ....workers.waiting import WORKER, in_thread, logger
+from ...._shared.workers.waiting import WORKER, in_thread, logger
 from ...api import task_backends
 from ...backend import CoterieBackend
 from ...runner import Runner

@@ -290,7 +290,7 @@ def test_a_body_that_cannot_be_sent_fails(site):
 
 
 def test_an_oversized_result_is_an_encode_error_even_if_it_is_ignored(site, monkeypatch):
-    monkeypatch.setattr("coterie.clients.contrib.large_values.LARGE_BYTES_MAX", 2**19)
+    monkeypatch.setattr("coterie.clients.contrib._shared.large_values.LARGE_BYTES_MAX", 2**19)
     site.start(["a"])
     for ignored in (False, True):
         with pytest.raises(EncodeError):

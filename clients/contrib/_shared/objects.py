@@ -16,12 +16,12 @@ from contextlib import suppress
 from itertools import filterfalse, islice
 from typing import Any
 
-from ...protocols.checking import NAME_BYTES_MAX
-from ...protocols.mesi.messages import HEAD_MARK
-from ..cache.cache import ABSENT, KEYS_AT_ONCE
-from ..cache.default_size import Size
-from ..cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
-from ..errors import CoterieError, Full, Indeterminate, TooLarge
+from ....protocols.checking import NAME_BYTES_MAX
+from ....protocols.mesi.messages import HEAD_MARK
+from ...cache.cache import ABSENT, KEYS_AT_ONCE
+from ...cache.default_size import Size
+from ...cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
+from ...errors import CoterieError, Full, Indeterminate, TooLarge
 from .connection import open_cache
 from .large_values import LargeValues, check_size, is_part
 from .names import key_start, name_prefix, valid_name

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from ...cache.keys import key
-from ...errors import CoterieError, Full, StaleLease
-from ...queues.message import Message
-from ...queues.queue import AsyncQueue, Queue
-from ...queues.views import PeekedMessage
+from ....cache.keys import key
+from ....errors import CoterieError, Full, StaleLease
+from ....queues.message import Message
+from ....queues.queue import AsyncQueue, Queue
+from ....queues.views import PeekedMessage
 from ..site import Site
 from .unclaimed import Unclaimed
 from .waiting import WORKER, logger

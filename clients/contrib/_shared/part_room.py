@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ...protocols.mesi.messages import GetSettings, Settings, VolatileRoom
-from ...protocols.mesi.state.table import memory_needed
-from ...protocols.placement.ring import partition_of
-from ..cache.cache import AsyncCache
-from ..cache.requests import broadcast
-from ..core.cache.near_writes import partition_key
+from ....protocols.mesi.messages import GetSettings, Settings, VolatileRoom
+from ....protocols.mesi.state.table import memory_needed
+from ....protocols.placement.ring import partition_of
+from ...cache.cache import AsyncCache
+from ...cache.requests import broadcast
+from ...core.cache.near_writes import partition_key
 
 SAMPLES = 16
 """A value that fits in none of so many placements would displace much of the cache."""

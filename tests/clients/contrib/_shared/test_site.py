@@ -1,6 +1,6 @@
 """The adapters keep one client for each URL."""
 
-from coterie.clients.contrib.site import PerUrl, Site
+from coterie.clients.contrib._shared.site import PerUrl, Site
 
 NOWHERE = "coterie://127.0.0.1:1"
 

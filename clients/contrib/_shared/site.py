@@ -10,10 +10,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Generic, Literal, TypeVar
 
-from ..aio import AsyncClient
-from ..cache.cache import AsyncCache, Cache
-from ..queues.queue import AsyncQueue, Queue
-from ..sync import Client
+from ...aio import AsyncClient
+from ...cache.cache import AsyncCache, Cache
+from ...queues.queue import AsyncQueue, Queue
+from ...sync import Client
 from .urls import QUEUE_DEFAULTS, parse_worker_url
 
 QUEUES_MAX = 1_000

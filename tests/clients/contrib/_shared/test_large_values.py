@@ -11,7 +11,8 @@ from celery import Celery
 import coterie
 import coterie.clients.contrib.celery
 from coterie.clients.cache import cache as caches
-from coterie.clients.contrib import django, flask, large_values
+from coterie.clients.contrib import django, flask
+from coterie.clients.contrib._shared import large_values
 
 from support.clusters import new_cluster
 from support.processes import side_by_side, until

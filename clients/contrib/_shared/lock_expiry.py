@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ..cache.cache import Cache
-from ..cache.requests import TTL_MAX_S
-from ..runtime.clock import now
+from ...cache.cache import Cache
+from ...cache.requests import TTL_MAX_S
+from ...runtime.clock import now
 
 POLL_S = 0.1
 """Only the first waiter polls. The others wait for the coterie lock, which it holds."""

@@ -13,11 +13,11 @@ import contextlib
 import math
 import time
 
-from ...cache.cache import Cache
-from ...cache.keys import key
-from ...errors import Full
-from ...queues.jitter import with_jitter
-from ...queues.message import Message
+from ....cache.cache import Cache
+from ....cache.keys import key
+from ....errors import Full
+from ....queues.jitter import with_jitter
+from ....queues.message import Message
 from .waiting import WORKER, logger
 
 UNCLAIMED_S = 86_400.0

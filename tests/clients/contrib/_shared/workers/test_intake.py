@@ -4,9 +4,9 @@ import uuid
 
 import pytest
 
-from coterie.clients.contrib.site import Site
-from coterie.clients.contrib.workers.intake import Intake
-from coterie.clients.contrib.workers.jobs import Source
+from coterie.clients.contrib._shared.site import Site
+from coterie.clients.contrib._shared.workers.intake import Intake
+from coterie.clients.contrib._shared.workers.jobs import Source
 
 from support.processes import until
 from support.worker_sites import url_of

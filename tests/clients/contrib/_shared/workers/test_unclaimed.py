@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import coterie
-from coterie.clients.contrib.workers import unclaimed
+from coterie.clients.contrib._shared.workers import unclaimed
 
 
 def test_without_room_for_its_note_an_old_job_neither_spins_nor_dies():

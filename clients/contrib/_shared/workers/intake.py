@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
 
-from ...errors import Empty
+from ....errors import Empty
 from .jobs import Job, Source
 from .waiting import WORKER, in_thread
 

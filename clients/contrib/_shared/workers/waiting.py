@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import NamedTuple, TypeVar
 
-from ...errors import Busy, CoterieError, Full, Indeterminate, Unavailable
+from ....errors import Busy, CoterieError, Full, Indeterminate, Unavailable
 
 OUTAGE_ERRORS = (Unavailable, Indeterminate, Busy)
 PAUSE_S = 0.5

@@ -7,8 +7,8 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ..cache.cache import AsyncCache, Cache
-from ..locks.lock import AsyncLock
+from ...cache.cache import AsyncCache, Cache
+from ...locks.lock import AsyncLock
 from .breaker import Breaker, Probe
 from .names import valid_name
 from .site import PerUrl, Site

@@ -15,11 +15,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import ParamSpec, TypeAlias, TypeVar
 
-from ..errors import NO_RESPONSE_ERRORS, CoterieError, Unavailable
-from ..runtime import forks
-from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
-from ..runtime.sync_api import blocking
+from ...errors import NO_RESPONSE_ERRORS, CoterieError, Unavailable
+from ...runtime import forks
+from ...runtime.channel import Channel, on_loop
+from ...runtime.clock import now
+from ...runtime.sync_api import blocking
 
 P = ParamSpec("P")
 T = TypeVar("T")

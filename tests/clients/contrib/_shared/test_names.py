@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.clients.contrib.names import key_start, name_prefix, valid_name
-from coterie.clients.contrib.patterns import Pattern, escape
+from coterie.clients.contrib._shared.names import key_start, name_prefix, valid_name
+from coterie.clients.contrib._shared.patterns import Pattern, escape
 from coterie.protocols.checking import is_valid_name
 
 from support.redis_server import NEEDED, redis_server

@@ -23,19 +23,19 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ...bus.timers import monotonic
-from ...protocols.mesi.messages import HEAD_MARK, Cas, Delete, Written
-from ...protocols.mesi.validation import VALUE_BYTES_MAX
-from ..cache.cache import Cache
-from ..cache.heads import with_heads
-from ..errors import (
+from ....bus.timers import monotonic
+from ....protocols.mesi.messages import HEAD_MARK, Cas, Delete, Written
+from ....protocols.mesi.validation import VALUE_BYTES_MAX
+from ...cache.cache import Cache
+from ...cache.heads import with_heads
+from ...errors import (
     TRANSIENT_ERRORS,
     CoterieError,
     Indeterminate,
     PermissionDenied,
     TooLarge,
 )
-from ..runtime.sync_api import blocking
+from ...runtime.sync_api import blocking
 from .part_room import room_of
 
 LARGE_BYTES_MAX = 64 << 20

@@ -12,7 +12,7 @@ from limits.errors import StorageError
 from limits.strategies import STRATEGIES, FixedWindowRateLimiter
 
 import coterie
-from coterie.clients.contrib import breaker, connection
+from coterie.clients.contrib._shared import breaker, connection
 from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage

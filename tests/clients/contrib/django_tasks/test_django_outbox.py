@@ -463,7 +463,7 @@ def test_an_unsent_task_is_cancelled_and_moved_even_while_a_worker_sends_it(run)
 
 def test_a_worker_that_was_cut_off_does_not_send_a_task_that_was_cancelled_meanwhile(run):
     run("""
-        from coterie.clients.contrib.workers.waiting import WORKER
+        from coterie.clients.contrib._shared.workers.waiting import WORKER
 
         migrate()
         put, puts = coterie.Queue.put, []

@@ -15,12 +15,12 @@ from typing import Any, Self
 
 from redis import exceptions as redis
 
-from ...bus.signals import reraise_if_from_signal
-from ..errors import NO_RESPONSE_ERRORS, CoterieError, LockLost, Timeout
-from ..locks.lock import Lock
-from ..runtime.clock import now
-from ..runtime.interrupts import guarded
-from ..sync import Client
+from ....bus.signals import reraise_if_from_signal
+from ...errors import NO_RESPONSE_ERRORS, CoterieError, LockLost, Timeout
+from ...locks.lock import Lock
+from ...runtime.clock import now
+from ...runtime.interrupts import guarded
+from ...sync import Client
 from .lock_expiry import LockExpiry
 
 

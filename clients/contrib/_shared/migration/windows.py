@@ -16,9 +16,9 @@ import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from ....bus.timers import monotonic
-from ...cache.cache import Cache
-from ...cache.requests import TTL_MAX_S
+from .....bus.timers import monotonic
+from ....cache.cache import Cache
+from ....cache.requests import TTL_MAX_S
 from ..names import valid_name
 
 CLOCK = "clock"

@@ -1,0 +1,1 @@
+"""The adapters' private helpers. Any release may change them."""
