@@ -269,6 +269,10 @@ class AsyncClient:
     ) -> R:
         """Send an operation or query to a plugin and return its result.
 
+        If an operation is in flight when `wait` runs out, the call waits for its response for up to
+        the client's `timeout`, and then raises `Indeterminate`. So does an operation of a
+        partitioned plugin that gets no response for a minute.
+
         Args:
             plugin: Name of a plugin installed here under the "coterie.protocols" entry point.
             request: An `Operation` or `Query` of at most 1 MiB.
@@ -282,7 +286,10 @@ class AsyncClient:
         return cast(R, await plugin_calls.call(self._channel, plugin, request, key, wait))
 
     async def call_all(self, plugin: str, query: Returning[R]) -> list[R]:
-        """Send a query to every partition. Return all their results, or raise the first error."""
+        """Send a query to every partition. Return their results in order, or raise the first error.
+
+        Each partition is read at a different instant.
+        """
         return await plugin_calls.call_all(self._channel, plugin, query)
 
     def notifications(
@@ -303,7 +310,8 @@ class AsyncClient:
         """Return the cluster id, leader, term, and each node's view of them.
 
         Never raises `Unavailable`: unreachable nodes are listed with `"answers": False`. A node
-        that this client reaches through another has that one's address under `"relay"`.
+        that this client reaches through another has that one's address under `"relay"`, and
+        `"relayed"` says whether there is such a node.
         """
         self._driver.future()
         requested_at = self._driver.now()

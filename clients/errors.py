@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class CoterieError(Exception):
-    """Base class of coterie's exceptions.
+    """The base class of coterie's exceptions. It is raised itself for a mistake, such as a call on
+    a closed client.
+
+    Follow the error's text.
 
     ```python
     try:
@@ -42,7 +45,9 @@ class CoterieError(Exception):
 
 
 class Timeout(CoterieError, TimeoutError):
-    """A wait timed out. Nothing was acquired and the request was withdrawn.
+    """A wait ran out of time. The client has withdrawn the request, and acquired nothing.
+
+    Wait again, or give up.
 
     ```python
     try:
@@ -55,8 +60,9 @@ class Timeout(CoterieError, TimeoutError):
 
 
 class Unavailable(CoterieError, ConnectionError):
-    """The cluster did not respond in time. The operation was not applied, so it is safe to
-    retry.
+    """The cluster did not respond in time. The call had no effect.
+
+    Repeat it later.
 
     ```python
     try:
@@ -68,7 +74,9 @@ class Unavailable(CoterieError, ConnectionError):
 
 
 class Indeterminate(CoterieError):
-    """The cluster did not respond in time. The operation may or may not have been applied.
+    """The cluster did not respond in time. The call may have had its effect.
+
+    Repeat it only if that is harmless, as for a `put` with a `dedup_id`.
 
     ```python
     try:
@@ -83,7 +91,9 @@ class Indeterminate(CoterieError):
 
 
 class SessionExpired(CoterieError):
-    """The session ended while one of its operations was in flight.
+    """The client's session ended during the call, and its locks are lost.
+
+    Take them again. The next call opens a new session.
 
     ```python
     try:
@@ -95,7 +105,9 @@ class SessionExpired(CoterieError):
 
 
 class LockLost(CoterieError, RuntimeError):
-    """The lock is no longer held: its session expired, or it was revoked.
+    """The lock is no longer held, because its session expired or it was revoked.
+
+    Stop using what it guards, and check the work that you did under it.
 
     ```python
     try:
@@ -108,10 +120,10 @@ class LockLost(CoterieError, RuntimeError):
 
 
 class Deadlock(CoterieError):
-    """This wait was chosen to break a deadlock.
+    """The cluster failed this wait to break a deadlock. A transaction has lost all its locks, and
+    `with` blocks keep theirs.
 
-    A transaction has lost all its locks. `with` blocks keep theirs, and the others wait until those
-    blocks have ended.
+    Leave those blocks, and start again. `Client.run` does that for a transaction.
 
     ```python
     try:
@@ -136,6 +148,8 @@ class Deadlock(CoterieError):
 class StaleToken(CoterieError):
     """The fence has seen a higher token, so the lock has had a newer holder.
 
+    Do not write.
+
     ```python
     try:
         client.fence("report").check(grant.token)
@@ -146,7 +160,10 @@ class StaleToken(CoterieError):
 
 
 class StaleLease(CoterieError):
-    """The message was already settled, or has been redelivered.
+    """The message was already settled, or has been delivered again.
+
+    Leave the message alone. If its lease ran out, process messages in a `with` block, or raise
+    `visibility`.
 
     ```python
     try:
@@ -157,8 +174,25 @@ class StaleLease(CoterieError):
     """
 
 
+class TimeLimitExceeded(CoterieError, TimeoutError):
+    """A handler was still running at its worker's `time_limit`, so that delivery has failed.
+
+    Add timeouts to the calls in which it hangs, or raise the limit.
+
+    ```python
+    def report(failure):
+        if isinstance(failure.exc_value, coterie.TimeLimitExceeded):
+            print("a handler hangs")
+
+    threading.excepthook = report
+    ```
+    """
+
+
 class DirtyLost(CoterieError):
     """Local writes of a write-back cache did not reach the cluster, or were not confirmed.
+
+    Write them again.
 
     ```python
     try:
@@ -177,10 +211,9 @@ class DirtyLost(CoterieError):
 
 
 class Full(CoterieError, queue.Full, asyncio.QueueFull):
-    """The queue has reached `max_length` or `max_bytes`, or a node has no room for it.
+    """The queue has reached its `max_length` or `max_bytes`, or a node has no room for the write.
 
-    A node's limits are `--queue-disk-bytes` and `--queue-memory-bytes`. The error then names the
-    node, the limit and the queue that holds the most.
+    Let the workers catch up, or free space. The text names the limit.
 
     ```python
     try:
@@ -194,6 +227,8 @@ class Full(CoterieError, queue.Full, asyncio.QueueFull):
 class Empty(CoterieError, queue.Empty, asyncio.QueueEmpty):
     """No message was available in time.
 
+    Wait again.
+
     ```python
     try:
         message = queue.get(timeout=5)
@@ -205,6 +240,8 @@ class Empty(CoterieError, queue.Empty, asyncio.QueueEmpty):
 
 class BrokenBarrier(CoterieError, threading.BrokenBarrierError):
     """The barrier was aborted or reset, or a party timed out or lost its session.
+
+    Call `reset` before you use it again.
 
     ```python
     try:
@@ -218,6 +255,8 @@ class BrokenBarrier(CoterieError, threading.BrokenBarrierError):
 class TooLarge(CoterieError):
     """A value, message or batch exceeds its size limit. It was not stored.
 
+    Split it, or store it elsewhere and pass a reference.
+
     ```python
     queue.put(bytes(2 * 1024 * 1024))  # raises TooLarge
     ```
@@ -225,7 +264,9 @@ class TooLarge(CoterieError):
 
 
 class BadName(CoterieError, ValueError):
-    """A name must be 1 to 255 bytes of UTF-8 without control characters, not `.` or `..`.
+    """A name or cache key is invalid.
+
+    Use 1 to 255 bytes of UTF-8 without control characters, and not `.` or `..`.
 
     ```python
     client.lock("")  # raises BadName
@@ -234,7 +275,9 @@ class BadName(CoterieError, ValueError):
 
 
 class SettingsDiffer(CoterieError, ValueError):
-    """The name already exists with different settings.
+    """The cache, semaphore or barrier already exists with other settings.
+
+    Pass the stored settings, or use a new name.
 
     ```python
     client.semaphore("downloads", 4).acquire()
@@ -244,7 +287,9 @@ class SettingsDiffer(CoterieError, ValueError):
 
 
 class PermissionDenied(CoterieError, PermissionError):
-    """The cluster does not allow this client to perform the operation.
+    """The nodes refuse the client's key file, or no rule of its user allows the call.
+
+    Get a valid key file or the missing rule from an admin.
 
     ```python
     try:
@@ -256,7 +301,9 @@ class PermissionDenied(CoterieError, PermissionError):
 
 
 class Busy(CoterieError):
-    """A client or node reached a resource limit. Retry later.
+    """The client or a node is at a limit. The call had no effect.
+
+    Slow down, and repeat it.
 
     ```python
     try:
@@ -270,6 +317,8 @@ class Busy(CoterieError):
 class Unsupported(CoterieError):
     """The cluster is older than this client, or lacks a plugin. The call had no effect.
 
+    Take the step that the text names, such as `coterie upgrade finish`.
+
     ```python
     try:
         client.queue("jobs").configure(max_deliveries=3)
@@ -280,7 +329,9 @@ class Unsupported(CoterieError):
 
 
 class CorruptLog(CoterieError):
-    """A node's write-ahead log is damaged.
+    """A node's stored data is damaged.
+
+    Check that node with `coterie wal verify`.
 
     ```python
     if isinstance(error, coterie.CorruptLog):

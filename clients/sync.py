@@ -40,9 +40,25 @@ T = TypeVar("T")
 class Client:
     """A thread-safe, blocking cluster client.
 
-    It connects on first use, and a background thread keeps its session alive. Use `with`, or call
-    `close`. Entering a closed client reopens it. After a fork or unpickling, the copy connects by
-    itself and holds nothing. Methods that take a name raise `BadName` for an invalid one.
+    It opens no connection and starts no thread until its first use. Use `with`, or call `close`. A
+    client that is garbage collected closes, unless it holds something such as a lock. Entering a
+    closed client reopens it. Its lock, queue, topic and cache objects then work again, but hold
+    nothing from before.
+
+    A call that waits for something, such as `acquire` or a queue's `get`, has its own `timeout`,
+    which by default is unlimited. It keeps waiting through leader changes and outages. If a wait
+    times out, is cancelled or is interrupted, the client gives back whatever the cluster has
+    granted meanwhile. Only a transaction keeps such a lock, until it ends.
+
+    A client and its objects remain usable after a fork or pickling, but the copy holds none of the
+    original's locks or messages. Unpickled copies of one client share a session within their
+    process.
+
+    The client runs an event loop on a thread of its own, and code on that thread gets RuntimeError
+    if it calls the client. Your handlers and callbacks run on other threads.
+
+    A client takes four file descriptors per node, and up to two more if only one thread calls it.
+    Near caches on a cluster without keys take another four per node.
 
     ```python
     with coterie.Client("tcp://127.0.0.1:7001") as client:
@@ -51,14 +67,15 @@ class Client:
 
     Args:
         endpoints: Node addresses, as a sequence or a comma-separated string. Defaults to
-            `COTERIE_ENDPOINTS`, then `tcp://127.0.0.1:7001` and the other nodes of a `coterie up`
-            there. One reachable node is enough.
+            `COTERIE_ENDPOINTS`, then the endpoints in the key file, and then `tcp://127.0.0.1:7001`
+            and the other nodes of a `coterie up` there. One reachable node is enough.
         name: Display name in lock listings. Defaults to the host name and process id.
         session_ttl: Seconds without contact after which the cluster frees this client's locks.
         timeout: Seconds without a response after which a call raises `Unavailable` or
-            `Indeterminate`. Waiting calls, such as `acquire`, use their own timeout instead.
-        keys: The path of a key file. The default is `COTERIE_KEYS`; "" means none. Calls raise
-            `PermissionDenied` if the cluster refuses it.
+            `Indeterminate`.
+        keys: The path of a key file. The default is `COTERIE_KEYS`; "" means none. An unusable
+            file raises ValueError. One that does not exist yet is read by the first call, so an
+            image's build can import your application without its secrets.
     """
 
     def __init__(
@@ -110,8 +127,7 @@ class Client:
         return Lock(AsyncLock(self._channel, name, shared, timeout, lock_delay))
 
     def rlock(self, name: str) -> RLock:
-        """Return a lock that its owning thread may acquire again. Each name has one object per
-        client."""
+        """Return a lock that its owner may acquire again. Each name has one object per client."""
         return RLock._wrap(self._impl.rlock(name))
 
     def transaction(self) -> Transaction:
@@ -133,7 +149,12 @@ class Client:
         return Transaction(AsyncTransaction(self._channel, first))
 
     def semaphore(self, name: str, value: int = 1) -> Semaphore:
-        """Return a semaphore with `value` permits. The first use of the name stores `value`."""
+        """Return a semaphore with `value` permits. The first use of the name stores `value`.
+
+        Semaphores, events, barriers, conditions and elections each have their own names. A session
+        can use 10,000 such names. Beyond that, the cluster forgets the settings of idle ones, or
+        else raises `Busy`.
+        """
         return Semaphore(self._impl.semaphore(name, value))
 
     def bounded_semaphore(self, name: str, value: int = 1) -> Semaphore:
@@ -185,22 +206,27 @@ class Client:
     ) -> Cache:
         """Return a coherent, cluster-wide cache.
 
+        Its operations raise `SettingsDiffer` if the cluster has stored another `durable` or
+        `max_bytes`. They also do if a cache that already has keys would become volatile or get a
+        `max_bytes`. Storing these settings needs all partitions.
+
         Args:
             name: The cache's name.
             near: Entries to keep in this process. A client has one near cache per name, of the
-                largest size requested.
+                largest size requested, and only for the 1,000 caches that it opened last.
             consistency: "linearizable" reads are never stale. "bounded" reads may be up to 250 ms
                 old, and writes do not wait for them.
-            codec: None for bytes, "json", "msgpack", or an object with `dumps` and `loads`.
+            codec: None for bytes, "json", "msgpack", or an object with `dumps` and `loads`. Every
+                read decodes the value again, so changing a result does not change the cache.
             write_back: Keep repeated `set`s of a key in this process for up to 100 ms. Needs
                 `near`. A crash loses them; see `Cache.flush`.
             durable: False keeps values only in their home's memory, where they may be evicted or
                 lost. Stored at first use. None accepts the stored setting; the default is True.
-            max_bytes: Evict beyond this size, including overhead. Stored at first use.
+            max_bytes: Evict beyond this size. Stored at first use. An entry counts as its key and
+                value plus 200 to 320 bytes. Each partition gets an equal part of the limit, and an
+                entry must fit in that part.
             near_bytes: Also bound the near cache by the size of its values. A larger value is read
                 from the cluster.
-
-        The first operation raises `SettingsDiffer` if the cache exists with other settings.
         """
         impl = self._impl.cache(
             name,
@@ -238,11 +264,13 @@ class Client:
         Args:
             name: The queue's name.
             visibility: Seconds a received message stays leased before it is redelivered.
-            max_deliveries: Deliveries after which a message becomes a dead letter.
+            max_deliveries: Deliveries after which a message becomes a dead letter. With 1, workers
+                are slower, because they wait for each ack to be confirmed.
             max_length: Limit on the number of ready and delayed messages.
             max_bytes: Limit on their total size.
-            on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
-            dead_retention: Seconds after which a dead letter is deleted.
+            on_full: What a put does at a limit: "reject", "drop_oldest" or "block". No message is
+                dropped while it is leased or waits for an earlier message of its group.
+            dead_retention: Seconds after which a dead letter is deleted, up to 366 days.
             group_concurrency: How many messages of one group may be leased at once.
             max_rate: How many messages all workers together may get, such as "20/s" or "100/15m".
             defaults: A library's own defaults, by setting. Each applies only while no program has
@@ -296,7 +324,10 @@ class Client:
         return BlockingIterator(self._channel, self._impl.watch_locks(prefix))
 
     def close(self) -> None:
-        """Flush caches, end the session and free its locks. Idempotent. Raises `DirtyLost`."""
+        """Flush the caches, wait for unconfirmed acks, and end the session, which frees its locks.
+
+        It is idempotent. Raises `DirtyLost` if local writes were lost.
+        """
         self._thread.close()
         self._driver.state(WriteBacks).raise_lost()
 

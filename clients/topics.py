@@ -46,6 +46,9 @@ NOT_ACTIVE = "the subscription is not active; await or enter a new subscribe()"
 class TopicMessage:
     """A message from a subscription.
 
+    `missed` says that earlier messages may have been lost. The causes are a full buffer, a codec's
+    error, a broken or slow connection, a stalled process and a change of the topic's leader.
+
     ```python
     with client.topic("news").subscribe() as messages:
         client.topic("news").publish(b"hello")
@@ -270,6 +273,9 @@ class Subscription(BlockingIterator[TopicMessage]):
 class Topic(Named):
     """A topic, from `Client.topic`. Each subscription gets a message at most once, and in the order
     in which its client published it. Nothing is stored.
+
+    A client may subscribe to 20,000 topics per partition. A subscriber drops a resent message as
+    long as it remembers the publisher, and it remembers the last 4,096 of each partition.
 
     ```python
     client.topic("news").publish(b"hello")

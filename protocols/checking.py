@@ -80,7 +80,11 @@ class _Checked(msgspec.Struct):
 
 
 class ValidatingPlugin(Replicated):
-    """`checks` maps request types to validators."""
+    """A `Replicated` that can refuse an operation before it costs a commit.
+
+    `checks` maps request types to functions, which the leader calls with each such request. A
+    function returns a `Failure` to refuse it, or None.
+    """
 
     checks: ClassVar[Checks] = {}
 

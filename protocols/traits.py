@@ -46,7 +46,12 @@ CURRENT_USER = Permission("", READ, lambda _: ())
 
 
 def reads(names: str | Names) -> Permission:
-    """Needs a read rule for the name or names in this field, or from this function."""
+    """Needs a read rule for the name or names in this field, or from this function.
+
+    If the function returns an empty list, every user may send the request. If it returns None, the
+    user needs a rule for the pattern `*`. A node sends a notification with a permission only while
+    the receiver has a matching rule.
+    """
     if isinstance(names, str):
         return Permission(None, READ, attrgetter(names), names)
     return Permission(None, READ, names)
@@ -120,8 +125,10 @@ def declare(
     - `adds_state`: whether an operation can make the state larger. Such operations are refused
       while a node is short of memory, and so are those that do not say.
     - `key`: the field or function that gives the text which selects the partition.
-    - `ready`: for an operation that can fail with WOULD_BLOCK, a query that fails likewise.
-    - `undo`: gets an operation and a result whose caller has left, and returns the reverse.
+    - `ready`: for an operation that can fail with WOULD_BLOCK, a query that fails likewise. That
+      query needs the field `linger_us`.
+    - `undo`: gets an operation and a result whose caller has left, and returns the reverse. For a
+      plugin in group 0, nothing is undone after the client's `close`.
     - `items`: how many items a request holds. Four cost as much as one more request.
     - `value_bytes`: the size of a response that can be large, so that small ones go first.
     - `urgent`: a delay could end a lease, so the request overtakes others under load.

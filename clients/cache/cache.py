@@ -243,9 +243,11 @@ class AsyncCache(Named):
         return dict(zip(found, await self._map(loads, list(found.values())), strict=True))
 
     async def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
-        """Store a value and return its version. It expires after `ttl` seconds, if given.
+        """Store a value and return its version. It expires after `ttl` seconds, or else never.
 
-        With `write_back`, a write that stays local has no version yet and returns 0.
+        With `write_back`, a write that stays local has no version yet and returns 0. A client keeps
+        up to 2,000 such values and 8 MiB, or less if the nodes have little memory. Further writes
+        go to the cluster at once.
         """
         data, life_us = self._encoder.dumps(value), ttl_us(ttl)
         if self._write_back and self._set_locally(key, data, life_us):
@@ -296,7 +298,7 @@ class AsyncCache(Named):
         return (await self._write(add, mesi.Written)).done
 
     async def replace(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
-        """Store a value only if the key exists. Return whether it was stored."""
+        """As `set`, but only if the key exists. Return whether the value was stored."""
         cas = mesi.Cas(self.name, key, self._encoder.dumps(value), 0, ttl_us(ttl), any_version=True)
         return (await self._write(cas, mesi.Written)).done
 
@@ -306,7 +308,7 @@ class AsyncCache(Named):
         """Store a value only if the key has `version` (0 means absent).
 
         Returns the new version, or None on a mismatch. The value expires after `ttl` seconds.
-        Without `ttl`, the key keeps its expiry, which needs cluster version 10.
+        Without `ttl`, the key keeps its expiry.
         """
         version = check_integer("version", version, "pass get_with_meta(key).version")
         data = self._encoder.dumps(value)
@@ -483,7 +485,16 @@ class AsyncCache(Named):
         taken = await self._write(mesi.Take(self.name, key), mesi.Taken)
         return taken.found, self.decoded(taken.value) if taken.found else None
 
-    async def _set_default(self, key: str, default: Any) -> Any:
+    async def pop(self, key: str, default: Any = ABSENT) -> Any:
+        """Atomically delete a key and return its value. If it is absent, return `default` or raise
+        KeyError."""
+        found, value = await self._take(key)
+        if not found and default is ABSENT:
+            raise KeyError(key)
+        return value if found else default
+
+    async def setdefault(self, key: str, default: Any = None) -> Any:
+        """Atomically store `default` if the key is absent, and return the key's value."""
         try:
             data = self._encoder.dumps(default)
         except Exception as error:  # an unencodable default matters only if the key is absent
@@ -498,13 +509,34 @@ class AsyncCache(Named):
                 return found
         return self.decoded(data)
 
-    async def _take_any(self) -> tuple[str, Any] | None:
+    async def popitem(self) -> tuple[str, Any]:
+        """Atomically delete and return any one item. Raises KeyError if the cache is empty."""
         async for keys in KeyPages(self._channel, self.name, few=True):
             for key in keys:
                 found, value = await self._take(key)
                 if found:
                     return key, value
-        return None
+        raise KeyError(f"cache {self.name!r} is empty")
+
+    async def update(self, other: Any = (), /, **more: Any) -> None:
+        """Store the given items with `set_many`."""
+        items = other.items() if isinstance(other, Mapping) else list(other)
+        await self.set_many(dict(items, **more))
+
+    async def items(self) -> AsyncIterator[tuple[str, Any]]:
+        """Iterate over the items. It skips keys that are deleted meanwhile."""
+        pages = self._pages()
+        while (page := await self._next_items(pages)) is not None:
+            for item in page.items():
+                yield item
+
+    def values(self) -> AsyncIterator[Any]:
+        """Iterate over the values. It skips keys that are deleted meanwhile."""
+        return (value async for _, value in self.items())
+
+    async def _next_items(self, pages: KeyPages) -> dict[str, Any] | None:
+        keys = await self._next_page(pages)
+        return None if keys is None else await self.get_many(keys)
 
     def _pages(self, prefix: str = "") -> KeyPages:
         return KeyPages(self._channel, self.name, prefix)
@@ -799,7 +831,18 @@ class Cache(Named, MutableMapping[str, Any]):
     """A coherent, cluster-wide cache, from `Client.cache`. Thread-safe.
 
     It is a mutable mapping from strings to bytes, or to the codec's values. Unlike a dict it is
-    always true, hashable, and equal only to itself.
+    always true, hashable, and equal only to itself. `len` and iteration are no snapshot, and never
+    fail because the cache changes meanwhile. With a codec, it works in `cachetools.cached(cache,
+    key=coterie.key)`.
+
+    An `AsyncCache` has no `[]`, `in` or `len`. Its `keys`, `items` and `values` are for `async
+    for`.
+
+    A write that raised `Indeterminate` can still be applied within a minute, but never over the
+    same client's later write. The client keeps retrying a `delete` or `clear` for that minute.
+
+    If a volatile cache's leader fails during a write, a `set` returns normally but leaves the key
+    absent, and a deletion succeeds. Other writes raise `Indeterminate`.
 
     ```python
     users = client.cache("users", near=10_000, codec="json")
@@ -861,9 +904,11 @@ class Cache(Named, MutableMapping[str, Any]):
     clear = blocking(AsyncCache.clear)  # type: ignore[arg-type]
     stats = blocking(AsyncCache.stats)
     _states = blocking(AsyncCache._states)
-    _take = blocking(AsyncCache._take)
-    _set_default = blocking(AsyncCache._set_default)
-    _take_any = blocking(AsyncCache._take_any)
+    pop = blocking(AsyncCache.pop)
+    popitem = blocking(AsyncCache.popitem)
+    setdefault = blocking(AsyncCache.setdefault)
+    update = blocking(AsyncCache.update)
+    _next_items = blocking(AsyncCache._next_items)
     _next_page = blocking(AsyncCache._next_page)
     __hash__ = object.__hash__
     __eq__ = object.__eq__
@@ -874,8 +919,30 @@ class Cache(Named, MutableMapping[str, Any]):
         """Return a decorator that caches a function's results for `ttl` seconds.
 
         Only one caller in the cluster computes a missing result. None is cached; exceptions are
-        not. A result that cannot be stored unchanged is returned with a `RuntimeWarning`.
-        `function.invalidate(*args, **kwargs)` deletes the result of one call.
+        not. `function.invalidate(*args, **kwargs)` waits for a running computation, and then
+        deletes the result of that call.
+
+        If the computation raises, waiting callers in the same process get that exception, unless
+        they hold a coterie lock. One other caller tries again. If that fails too, or the result
+        cannot be stored, the rest each call the function. If the computing caller dies, is
+        cancelled or loses its lock, a waiting one takes over.
+
+        Arguments and results can be built-in values and containers, `deque`, `OrderedDict`,
+        `Counter`, `defaultdict`, dates, times, durations, `Decimal`, `Fraction`, `UUID`, paths, IP
+        addresses, enums, named tuples, dataclasses and pydantic 2 models. An ORM's rows and
+        pydantic's `SecretStr` cannot. A result may also be of a subclass of a built-in type. Any
+        other result needs the cache's codec, or else is returned with a `RuntimeWarning` and not
+        stored. A lambda or a generator function raises TypeError.
+
+        The key covers the function's module, name and closure, and the call's arguments and
+        defaults. Equal arguments have one key. If a function could tell them apart, as by the order
+        of a dict, the key holds up to four results, which expire together.
+
+        A class that cannot be imported is identified by its fields, bases and constants too. A
+        process can use stored instances of it only after it has computed one result itself.
+
+        Strings with the newest Unicode characters and IPv4-mapped addresses can get different keys
+        on different Python versions. Pass them as bytes if your processes mix versions.
 
         Args:
             ttl: How long a result is kept; None means until it is invalidated.
@@ -918,29 +985,6 @@ class Cache(Named, MutableMapping[str, Any]):
         if not self.delete(key):
             raise KeyError(key)
 
-    def pop(self, key: str, default: Any = ABSENT) -> Any:
-        """Atomically delete a key and return its value. If it is absent, return `default` or raise
-        KeyError."""
-        found, value = self._take(key)
-        if not found and default is ABSENT:
-            raise KeyError(key)
-        return value if found else default
-
-    def popitem(self) -> tuple[str, Any]:
-        """Delete and return an arbitrary item. Raises KeyError if the cache is empty."""
-        taken = self._take_any()
-        if taken is None:
-            raise KeyError(f"cache {self.name!r} is empty")
-        return taken
-
-    def setdefault(self, key: str, default: Any = None) -> Any:
-        """Atomically store `default` if the key is absent, and return the key's value."""
-        return self._set_default(key, default)
-
-    def update(self, other: Any = (), /, **more: Any) -> None:
-        """Store the given items with `set_many`."""
-        self.set_many(dict(other.items() if isinstance(other, Mapping) else list(other), **more))
-
     @overload
     def keys(self) -> KeysView[str]: ...
     @overload
@@ -967,8 +1011,9 @@ class _Items(ItemsView[str, Any]):
     _mapping: Cache
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        for page in self._mapping._pages():
-            yield from self._mapping.get_many(page).items()
+        pages = self._mapping._impl._pages()
+        while (page := self._mapping._next_items(pages)) is not None:
+            yield from page.items()
 
 
 class _Values(ValuesView[Any]):

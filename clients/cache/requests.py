@@ -33,6 +33,9 @@ LISTED_AT_ONCE = 64
 class Entry(NamedTuple):
     """A `value` with its `version`, from `Cache.get_with_meta`.
 
+    The version rises with each write of the value, and is never reused. `touch` keeps it, except
+    with a Redis store.
+
     `state` is the MESI state in the cache that served it: "M" (dirty or being written), "E"
     (exclusive), "S" (shared) or "I" (not cached).
 

@@ -55,6 +55,9 @@ class ClientPlugin:
 
     A plain `Call` goes to the cluster. An instance of a subclass is a *request*, which goes to the
     client plugin that it names. A client creates that at the first request, and again after a fork.
+
+    `await client.channel(YourClass).request(call)` hands a request to `YourClass`. Set both
+    `call.plugin` and `YourClass.plugin` to the plugin's name.
     """
 
     plugin: ClassVar[str]

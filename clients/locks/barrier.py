@@ -162,7 +162,10 @@ class AsyncBarrier(Named):
 class Barrier:
     """A cluster-wide `threading.Barrier`, from `Client.barrier`.
 
-    A party that times out or loses its session breaks the barrier until `reset`.
+    A party that times out or loses its session breaks the barrier until `reset`. The barrier exists
+    until all sessions that have used it have ended.
+
+    In an `AsyncBarrier`, `n_waiting` and `broken` are awaited too.
 
     ```python
     if client.barrier("start", parties=3).wait() == 0:

@@ -103,7 +103,10 @@ class AsyncCondition(Named):
         return notified
 
     async def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
-        """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value."""
+        """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value.
+
+        With an `AsyncClient`, `predicate` may be a coroutine function.
+        """
         check_callback("a predicate", predicate, can_await=not self._channel.driver.is_sync)
         until = None if timeout is None else self._channel.driver.now() + to_seconds(timeout)
         result = await self._evaluate(predicate)

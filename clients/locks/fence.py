@@ -85,6 +85,10 @@ class AsyncClusterFence(Named):
 
         Its stale tokens stay stale. With `prefix`, delete every fence whose name begins with this
         one's, which needs the rule `lock:*:write`.
+
+        After 20,000 further deletions, the cluster keeps only the highest token of the deleted
+        fences that share a first segment, such as `orders/`. A new fence with that segment refuses
+        lower tokens, so take all their tokens from one rising source, such as coterie's locks.
         """
         operation = (DeleteFences if check_flag("prefix", prefix) else DeleteFence)(self.name)
         count, more = 0, True

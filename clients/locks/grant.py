@@ -33,6 +33,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         name: The lock's name.
         mode: "exclusive" or "shared".
         token: The fencing token. It increases strictly from one exclusive holder to the next.
+            Holders that share a lock at the same time have the same token.
     """
 
     name: str

@@ -158,7 +158,21 @@ class AsyncRLock(AsyncLock):
 
 
 class RLock(Lock):
-    """A cluster-wide `threading.RLock`, from `Client.rlock`. Its owner is a thread.
+    """A cluster-wide `threading.RLock`, from `Client.rlock`. It has the members of `Lock`, and can
+    serve as the lock of a `threading.Condition`.
+
+    Only *nested* code can acquire it again. Likewise, nested `with` blocks of any locks count as
+    one owner in the search for deadlocks. Code is nested in a block in each of these cases:
+
+    - It runs in the block's thread or task, and in the block's `contextvars` context or a copy of
+      it. So two web requests that share a pool thread, each with its own context, are separate
+      owners.
+    - The block is in a generator that calls the code, even if the generator has moved to another
+      thread.
+    - Both run on the main thread, and not in asyncio tasks that run side by side.
+
+    A plain `ThreadPoolExecutor` runs all jobs of a thread in one context. If your jobs return with
+    a lock still held, submit them through `contextvars.copy_context().run`.
 
     ```python
     lock = client.rlock("config")

@@ -192,7 +192,8 @@ class AsyncSemaphore(Named):
 class Semaphore:
     """A cluster-wide `threading.Semaphore`, from `Client.semaphore` or `bounded_semaphore`.
 
-    Permits are freed when the session that acquired them ends.
+    Permits are freed when the session that acquired them ends. The semaphore and its `value` exist
+    until all sessions that have used it have ended.
 
     ```python
     with client.semaphore("downloads", 4):

@@ -326,7 +326,7 @@ class AsyncTransaction:
 
 
 class Transaction:
-    """A set of locks that are released together, from `Client.transaction`.
+    """A set of locks that are released together, from `Client.transaction`. It undoes no writes.
 
     `with` commits, or aborts on an exception.
 

@@ -365,10 +365,13 @@ also has the methods that tracing installs later."""
 
 
 class Consumer:
-    """Runs a handler for each message on worker threads, from `Queue.consume`.
+    """Runs a handler for each message, from `Queue.consume`.
 
-    Handler errors go to stderr, or to the program's own `threading.excepthook`. Leaving `with`
-    calls `stop` and `join`.
+    Handler errors go to stderr, or to the program's own `threading.excepthook`. With an
+    `AsyncClient`, they go to the loop's exception handler. Leaving `with` calls `stop` and `join`.
+
+    A consumer waits through an outage. If receiving fails for another reason, such as
+    `PermissionDenied`, it ends.
 
     ```python
     consumer = client.queue("jobs").consume(handle, concurrency=4)

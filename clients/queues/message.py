@@ -430,10 +430,15 @@ class AsyncMessage(BaseMessage):
 class Message(BaseMessage):
     """A message leased from a `Queue`.
 
-    `with message` extends its lease while the block runs, and acknowledges it on success. On an
-    exception it is redelivered after a delay of 1 to 75 s; on Ctrl-C it is released. Settling it
-    twice raises `StaleLease`, as does a settlement or a new block after it was redelivered. An
-    interrupted settlement continues in the background.
+    `with message` extends its lease while the block runs, and those from the same `get_many`. It
+    acknowledges the message on success. After an exception, the message is redelivered in 1 to 75
+    s. On Ctrl-C or cancellation it is released.
+
+    The client retries the block's ack or nack through an outage of any length. The block waits for
+    that for the client's `timeout`, and then raises `Indeterminate` or your code's exception.
+
+    Settling a message twice raises `StaleLease`, as does a settlement or a new block after it was
+    redelivered. An interrupted settlement continues in the background.
 
     ```python
     with client.queue("jobs").get() as message:

@@ -249,14 +249,18 @@ class AsyncQueue(Named):
             body: Bytes, or a value for the queue's codec. At most 1 MiB when encoded.
             block: Wait for room if the queue is full and has `on_full="block"`.
             timeout: Seconds to wait for room; None waits indefinitely.
-            delay: Seconds before the message can be received.
-            ttl: Seconds after which the message is dropped.
-            priority: From -128 to 127; higher is delivered first.
-            dedup_id: Puts with the same id within five minutes enqueue one message.
+            delay: Seconds before the message can be received. It then goes behind the ready ones.
+            ttl: Seconds after the put at which the message is dropped, even if it waits for a
+                retry. A worker that has it can still finish it, and a dead letter stays.
+            priority: From -128 to 127; higher is delivered first. It orders groups by their next
+                messages, and does not reorder the messages within a group.
+            dedup_id: Puts with the same id within five minutes enqueue one message, and return its
+                id. A queue remembers its last 100,000 ids.
             group: Messages in a group are delivered in order, one at a time, unless the queue has
                 a higher `group_concurrency`. Groups take turns.
             headers: Up to 64 string pairs, 16 KiB in total.
-            key: At most one message waits for each key. The key is free once a worker has it.
+            key: At most one message waits for each key. The key is free once a worker has it. A
+                released message that has never failed holds its key again.
             if_exists: If a message with the key waits, "keep" returns its id and puts nothing.
                 "replace" deletes it, and puts this one.
 
@@ -286,7 +290,8 @@ class AsyncQueue(Named):
     async def put_many(self, /, bodies: Iterable[Any], **same: Unpack[PutOptions]) -> list[str]:
         """Enqueue all of the messages or none, and return their ids.
 
-        The options of `put` apply to each. Raises `TooLarge` above 10,000 messages or 4 MiB.
+        The options of `put` apply to each. A `key` raises ValueError, and so does a `dedup_id` with
+        several bodies. Raises `TooLarge` above 10,000 messages or 4 MiB.
         """
         block, timeout = same.pop("block", True), same.pop("timeout", None)
         check_many("put_many", "bodies", bodies)
@@ -300,7 +305,10 @@ class AsyncQueue(Named):
     async def get(self, block: bool = True, timeout: Duration | None = None) -> AsyncMessage:
         """Lease and return the next message. A `with` block extends its lease, and acks it.
 
-        Raises `Empty` after `timeout` seconds, or at once if not `block`.
+        Raises `Empty` after `timeout` seconds, or at once if not `block`. Before that, it asks the
+        queue's leader whether a message is ready or on its way, which can take the client's
+        `timeout`. If the leader does not respond, the error is also an `Unavailable`. A call that
+        does not wait then raises only `Unavailable`.
         """
         return (await self._receive(1, wait_of(block, timeout)))[0]
 
@@ -551,8 +559,12 @@ class AsyncQueue(Named):
         Any number of processes may declare the same schedule. A new body or new options apply from
         the next run, and only new times move that run. The other options are those of `put`.
 
+        If the clocks go forward over a run's time, it follows right after the change. If they go
+        back over it, it runs once. A `cron` with `*` as its minute or hour follows the elapsed
+        time.
+
         Args:
-            name: Identifies the schedule within the queue.
+            name: Identifies the schedule within the queue, which may have 10,000.
             body: As for `put`, but at most 64 KiB when encoded.
             cron: When it runs, such as "30 2 * * *". A sixth field, in front, gives the seconds.
             every: Seconds between its runs, in place of `cron`. The first is that far from now.
@@ -583,8 +595,8 @@ class AsyncQueue(Named):
         return bool(counted.count)
 
     async def dead_letters(self, n: int = 100, *, after: str | None = None) -> list[PeekedMessage]:
-        """Return the oldest `n` messages that were rejected or reached `max_deliveries` (at most
-        1,000 and 1 MiB).
+        """Return the first `n` messages that were rejected or reached `max_deliveries`, in the
+        order of their puts (at most 1,000 and 1 MiB).
 
         To continue, pass the last one's id as `after`, until the list is empty. That message may be
         gone by then.
@@ -597,7 +609,11 @@ class AsyncQueue(Named):
         return await self._peek(n, False, retrying=True)
 
     async def dead_causes(self) -> dict[str, int]:
-        """Count the dead letters by their 20 commonest causes, and the rest as "other"."""
+        """Count the dead letters by their 20 commonest causes, and the rest as "other".
+
+        A cause is an exception's class, "lease expired", or the `reason` of a `nack` or `reject` up
+        to its first ": ". That of a `reject` begins with "rejected".
+        """
         found = await self._request(CountCauses(self.name), CauseCounts, CauseCounts((), 0))
         counts = dict(found.counts)
         if found.other:
@@ -688,9 +704,27 @@ class AsyncQueue(Named):
         await self._channel.run(partial(ack_all, self._channel.driver, messages))
 
     async def stats(self) -> dict[str, Any]:
-        """Return the queue's counts (`ready`, `delayed`, `leased`, `dead`), the age in seconds of
-        its `oldest` ready message, lifetime totals, partition and `settings`, and the names of
-        those that are `configured`."""
+        """Return the queue's counts, its partition and its `settings`.
+
+        - `ready`, `delayed`, `leased`, `dead`: The messages in each state.
+        - `oldest`: The seconds for which the oldest ready message has waited, since its put, its
+          redrive or the end of its delay.
+        - `held`: Ready messages that wait for an earlier message of their group or for memory, or
+          whose body is `unreadable`.
+        - `retrying`: Ready or delayed messages that have been delivered before.
+        - `running`, `longest`: How many leased messages a program's code has, and for how many
+          seconds it has had the oldest.
+        - `consumers`, `idle`: How many consumers there are, and how many wait for a message. All
+          `get` calls of one client count as one, and so do all HTTP callers of one node.
+        - `put`, `delivered`, `redelivered`, `acked`, `failed`, `dropped`, `expired`, `duplicates`:
+          Lifetime totals. A delivery has `failed` if it ended in a nack, a rejection or an expired
+          lease.
+        - `failing`: Whether recent failures outnumber recent acks by at least three. Consecutive
+          failures of one message count as one.
+        - `full`: The limit that leaves no room for puts, such as "max_length" or "memory", or else
+          "".
+        - `configured`: The names of the settings that `configure` has set.
+        """
         status = await self._get_stats()
         if status is None:
             sources = Sources()
@@ -709,7 +743,10 @@ class AsyncQueue(Named):
         return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:
-        """Delete the queue and its messages. Return False if it did not exist."""
+        """Delete the queue and its messages. Return False if it did not exist.
+
+        Stop its consumers first, or they create it again.
+        """
         missing = Counted(0, found=False)
         counted: Counted = await self._request(DeleteQueue(self.name), Counted, missing)
         await self._forget_prefetched()
@@ -836,8 +873,8 @@ class AsyncQueue(Named):
 class Queue:
     """A durable, at-least-once queue, from `Client.queue`. Thread-safe.
 
-    Methods that `queue.Queue` also has behave alike. `for message in queue` prefetches at the rate
-    messages are handled, and ends when the client closes.
+    Methods that `queue.Queue` also has behave alike. `for message in queue` iterates over
+    `messages()`. The methods that list messages lease none of them.
 
     ```python
     jobs = client.queue("jobs")
@@ -894,10 +931,17 @@ class Queue:
         return iter(self.messages())
 
     def messages(self, *, auto_extend: bool | None = None) -> Messages:
-        """Return an iterator that also has `get_many(n, timeout)` and `close()`.
+        """Return an iterator that also has `get_many(n, timeout)` and `close()`. It ends when the
+        client closes.
 
-        Each lease is renewed until its message is settled or dropped. With `auto_extend=True`, only
-        settling ends that. With False, only a `with` block renews a lease.
+        It prefetches at the rate at which messages are handled. A message's `visibility` counts
+        from when your code gets it. Closing or dropping the iterator returns the prefetched
+        messages, which count no delivery.
+
+        Each lease is renewed until its message is settled or dropped. `enumerate` or a generator
+        keeps a message until the next one arrives, so `nack` one that you skip. With
+        `auto_extend=True`, only settling ends the renewal, as `itertools.batched` needs. With
+        False, only a `with` block renews a lease.
         """
         return Messages(self._impl.messages(auto_extend=auto_extend))
 
@@ -913,10 +957,20 @@ class Queue:
         """Start `concurrency` threads that call `handler(message)` inside `with message`.
 
         A finished message is acknowledged as by `ack(wait=False)`. With `auto_extend`, leases are
-        renewed while the handler runs.
+        renewed while the handler runs. A handler that calls `sys.exit()` has failed, like one that
+        raises.
 
-        After `time_limit` seconds the attempt fails; its thread runs on, and is replaced.
-        `retry_delay` is the wait after a failure, or a list of waits whose last one repeats.
+        `retry_delay` is the wait after a failure, or a list of waits whose last one repeats. By
+        default it doubles from 1 s to 60 s. The consumer adds up to a quarter at random, so that
+        jobs that failed together do not return together.
+
+        After `time_limit` seconds, the delivery fails with `TimeLimitExceeded`. The handler's
+        thread is abandoned: it runs on, its result is ignored, and `join` does not wait for it. If
+        over 100 abandoned handlers still run, or over `concurrency` if that is higher, the consumer
+        ends and `join` raises.
+
+        With an `AsyncClient`, each call of the handler runs in its own task. At the `time_limit`
+        that task is cancelled, and abandoned if it has not ended a second later.
         """
         return Consumer(
             self._impl._subscribe(auto_extend), handler, concurrency, time_limit, retry_delay

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable
 
 from ..arguments import Duration, check_seconds
-from ..errors import CoterieError
+from ..errors import CoterieError, TimeLimitExceeded
 from .signals import is_exit_by_signal
 
 ABANDONED_MAX = 100
@@ -28,10 +28,6 @@ CLEANUP_S = 1.0
 
 WAIT_MIN_S = 0.001
 """A shorter wait may not block, and under gevent the handler would then never begin."""
-
-
-class TimeLimitExceeded(TimeoutError):
-    """A handler was still running at its consumer's `time_limit`."""
 
 
 class TimeLimit:

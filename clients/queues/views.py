@@ -50,9 +50,13 @@ class PeekedMessage(_PeekedFields):
     """A message that was read without a lease.
 
     - `state`: "ready", "delayed", "leased" or "dead".
-    - `due_at`: the Unix time at which a delayed message becomes ready, otherwise None.
-    - `key`: the key of its put. A dead letter has none.
-    - `reason`: why it is a dead letter.
+    - `due_at`: The Unix time at which a delayed message becomes ready, otherwise None.
+    - `key`: The key of its put. A dead letter has none.
+    - `reason`: Why it is a dead letter.
+    - `failure`: The last failed delivery, or None. It has a `type`, up to 500 bytes of `text`, the
+      client name of the `worker`, the Unix time `at`, and the message's `state`. The `type` is an
+      exception's class, the start of a nack's `reason`, "lease expired", "rejected" or "refused".
+      The worker `http@node1` is any HTTP caller of that node.
 
     ```python
     for letter in queue.dead_letters(10):

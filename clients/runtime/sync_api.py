@@ -39,6 +39,10 @@ def blocking(
 
     With `releases`, it is `guarded`. `fast_path(impl, args, kwargs)` runs first; unless it returns
     NotImplemented, no coroutine is created.
+
+    To give an async class a sync twin, keep the async object in the twin's `self._impl`, with the
+    channel of a sync `Client`. Define each method like `get = blocking(AsyncThing.get)`. If that
+    awaits anything but its channel, the twin raises RuntimeError.
     """
 
     @functools.wraps(method)

@@ -74,7 +74,8 @@ class LocalCluster:
     Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
 
-    Raises `Unavailable`, with the nodes' last log lines, if their start fails or stalls.
+    No process or temporary file stays behind, even if the calling process is killed. Raises
+    `Unavailable`, with the nodes' last log lines, if their start fails or stalls.
 
     ```python
     with coterie.LocalCluster(nodes=3) as cluster, cluster.client() as client:

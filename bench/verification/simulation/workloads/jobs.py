@@ -8,9 +8,8 @@ from functools import partial
 from typing import Any
 
 from .....clients.core.policy import NEVER
-from .....clients.errors import CoterieError, StaleLease
+from .....clients.errors import CoterieError, StaleLease, TimeLimitExceeded
 from .....clients.queues.message import AsyncMessage
-from .....clients.queues.time_limit import TimeLimitExceeded
 from .....protocols import features
 from ...programs.queues import RecordedQueue
 from ..checkers.jobs import RunningJob
