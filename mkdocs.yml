@@ -2,12 +2,10 @@ site_name: coterie
 site_description: Replicated locks, queues and a coherent cache for Python
 theme:
   name: readthedocs
-hooks: [docs/hooks.py]
 exclude_docs: |
   figures/
   generate.py
   generators/
-  hooks.py
   __pycache__/
 nav:
   - Build with it:
@@ -18,6 +16,7 @@ nav:
       - jobs.md
       - topics.md
       - cache.md
+      - memoize.md
       - pytest.md
   - Frameworks:
       - workers.md
@@ -59,7 +58,8 @@ nav:
       - protocol.md
   - Reference:
       - api.md
-      - reference.md
+      - errors.md
+      - plugin-api.md
       - commands.md
       - limits.md
       - metrics.md
@@ -79,17 +79,3 @@ markdown_extensions:
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_div_format
 extra_javascript: [diagrams.js]
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            # The sync API is generated at import time, so static analysis would miss it.
-            force_inspection: true
-            filters: ["!^_"]
-            heading_level: 3
-            inherited_members: true
-            show_bases: false
-            show_root_heading: true
-            show_source: false

@@ -1,4 +1,4 @@
-"""Rewrites the generated parts of the manual: run it after changing a flag or a state machine.
+"""Rewrites the generated parts of the manual: run it after changing a docstring, flag or state.
 
 It reads the options' declarations and not click's help output, which varies with click's version
 and the terminal's width.
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from generators import api
 
 from coterie.__main__ import cli
 from coterie.clients.cli.values import Seconds
@@ -309,6 +310,9 @@ def hosted_states() -> str:
 
 
 PAGES = {
+    "api.md": api.api_reference,
+    "errors.md": api.error_table,
+    "plugin-api.md": api.plugin_reference,
     "commands.md": command_reference,
     "configuration.md": settings_table,
     "limits.md": limits.reference,

@@ -18,12 +18,17 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 @pytest.fixture(scope="module")
 def generator():
-    return runpy.run_path(str(DOCS / "generate.py"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(DOCS)
+        return runpy.run_path(str(DOCS / "generate.py"))
 
 
 @pytest.mark.parametrize(
     "page",
     [
+        "api.md",
+        "errors.md",
+        "plugin-api.md",
         "commands.md",
         "configuration.md",
         "limits.md",

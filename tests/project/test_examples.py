@@ -68,8 +68,9 @@ def test_the_lock_guide_fences_a_late_write(cluster, tmp_path):
 
 @pytest.mark.slow
 def test_the_lock_guides_leader_resigns_on_sigterm(cluster):
+    (handler,) = [block for block in examples("docs/clients.md") if "SIGTERM" in block]
     (source,) = [block for block in examples("docs/locks.md") if "c.election(" in block]
-    program = user_program(cluster.endpoints, source.replace("...", "signal.pause()"))
+    program = user_program(cluster.endpoints, handler + source.replace("...", "signal.pause()"))
     with cluster.client() as client:
         try:
             until(client.election("scheduler").leader, "the program to lead")
@@ -80,7 +81,7 @@ def test_the_lock_guides_leader_resigns_on_sigterm(cluster):
 
 
 def test_the_job_guide_prints_what_its_comments_say(cluster, tmp_path):
-    blocks = examples("docs/jobs.md")
+    _worker_process, *blocks = examples("docs/jobs.md")
     promised = re.findall(r"^print\(.*# (.*)$", "".join(blocks), re.MULTILINE)
     assert promised and run(blocks, cluster, tmp_path).stdout.splitlines() == promised
 
@@ -109,29 +110,43 @@ def test_the_topic_guide_reports_a_gap(cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_cache_guide_computes_a_result_once(cluster, tmp_path):
+def test_the_cache_guide_stores_what_it_says(cluster, tmp_path):
     result = run(examples("docs/cache.md"), cluster, tmp_path)
 
-    assert result.stdout.splitlines() == ["b'Ada'", "3600.0", "computing", "1", "['user:42:name']"]
+    assert result.stdout.splitlines() == ["b'Ada'", "3600.0", "1", "['user:42:name']"]
     assert result.stderr == ""
     with cluster.client() as client:
         assert client.cache("carts", codec="json")["42"] == {"apples": 4}
         assert client.cache("progress")["job-7"] == b"9999"
+
+
+def test_the_memoize_guide_computes_a_result_once(cluster, tmp_path):
+    result = run(examples("docs/memoize.md"), cluster, tmp_path)
+
+    assert (result.stdout, result.stderr) == ("computing\n", "")
+    with cluster.client() as client:
         assert client.cache("reports").size() == 0  # invalidated
 
 
-@pytest.mark.slow
-def test_the_client_guides_worker_stops_on_sigterm(cluster):
-    source = "\n".join(examples("docs/clients.md"))
-    source = source.replace("worker.join()", "print('joining', file=sys.stderr); worker.join()")
+def test_the_client_guides_task_puts_an_order(cluster, tmp_path):
+    assert run(examples("docs/clients.md"), cluster, tmp_path).stderr == ""
     with cluster.client() as client:
-        orders = client.queue("orders")
+        assert client.queue("orders").get_nowait().body == b"42"
+
+
+@pytest.mark.slow
+def test_the_job_guides_worker_runs_its_schedule_and_retries_until_sigterm(cluster):
+    source = examples("docs/jobs.md")[0].replace("30 2 * * *", "* * * * * *")  # each second
+    with cluster.client() as client:
+        reports = client.queue("reports", codec="json")
+        reports.put({"kind is missing": True})
         program = user_program(cluster.endpoints, source)
         try:
-            assert program.stderr.readline() == "joining\n"
-            until(lambda: orders.stats()["acked"] == 1, "the worker to ack the order")
+            assert program.stdout.readline() == "building sales\n"
+            until(reports.retrying, "the failed job to wait for its retry")
             program.terminate()
         finally:
             code, _, errors = ended(program)
+            reports.delete()
 
-    assert code == 0, errors
+    assert code == 0 and "will be retried" in errors, errors

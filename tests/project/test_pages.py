@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-import coterie
 from coterie.__main__ import COMMANDS
 from coterie.bench.verification.simulation.simulator import KINDS
 
@@ -61,11 +60,6 @@ def test_the_design_names_methods_that_exist():
     for kind, method, path in named:
         pattern = rf"^class {kind}\b(?:(?!^class ).)*^    def {method}\("
         assert re.search(pattern, (ROOT / path).read_text(), re.MULTILINE | re.DOTALL), method
-
-
-def test_the_reference_lists_every_public_name():
-    text = (ROOT / "docs" / "reference.md").read_text()
-    assert sorted(re.findall(r"^::: coterie\.(\w+)$", text, re.MULTILINE)) == coterie.__all__
 
 
 def test_every_simulator_fault_is_listed():

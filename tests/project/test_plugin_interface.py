@@ -1,4 +1,4 @@
-"""The plugin guide works as written, and the interface on the API page is enough for topics."""
+"""The plugin guide works as written, and the documented interface is enough for topics."""
 
 import ast
 import asyncio
@@ -25,7 +25,7 @@ from support.processes import until
 
 ROOT = Path(__file__).resolve().parents[2]
 ROWS = re.findall(
-    r"^\| `(coterie\.[\w.]+)` \| (.*)", (ROOT / "docs/api.md").read_text(), re.MULTILINE
+    r"^\| `(coterie\.[\w.]+)` \| (.*)", (ROOT / "docs/plugin-api.md").read_text(), re.MULTILINE
 )
 PUBLIC = {(module, name) for module, names in ROWS for name in re.findall(r"`(\w+)`", names)}
 PUBLIC |= {("coterie.clients.errors", name) for name in coterie._ERRORS}
