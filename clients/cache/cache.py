@@ -156,12 +156,12 @@ class AsyncCache(Named):
             if self._wanted:
                 await self._declare(self._wanted)
             entry = expect(await self._channel.request(self._read_call(key), True), mesi.Entry)
-            return self.decoded(entry.value) if entry.version else default
+            return self._decoded(entry.value) if entry.version else default
         if self._dirty is not None and self._now() >= self._dirty.flush_at:
             await self._let_timers_run()
         line = self._hit((self.name, key)) if self._hit is not None and forks.checked[0] else None
         if line is None:
-            return self.value_of(await self._fetch(key), default)
+            return self._value_of(await self._fetch(key), default)
         value, loads = line.value, self._encoder.loads
         if value is None:
             return default
@@ -191,7 +191,7 @@ class AsyncCache(Named):
         entry = expect(
             await self._channel.request(node_read(self.name, key, False), True), mesi.Entry
         )
-        return self.value_of(entry, default)
+        return self._value_of(entry, default)
 
     async def get_with_meta(self, key: str) -> Entry:
         """Return the value with its version and MESI state. Raises KeyError if it is absent.
@@ -199,11 +199,11 @@ class AsyncCache(Named):
         A dirty line (state "M") is written back first, because only its home assigns versions.
         """
         line = await self._line(key)
-        entry = self.entry_of(key, line)
+        entry = self._entry_of(key, line)
         if line.state != mesi.MODIFIED:  # after the value was read: a writer sets the state first
             return entry
         stored = await self._channel.request(node_read(self.name, key, False), True)
-        return self.entry_of(key, expect(stored, mesi.Entry))._replace(state=mesi.MODIFIED)
+        return self._entry_of(key, expect(stored, mesi.Entry))._replace(state=mesi.MODIFIED)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
@@ -285,6 +285,8 @@ class AsyncCache(Named):
         """Store several values, not atomically.
 
         If some writes fail, the first error is raised with a note that names their keys.
+
+        The near cache keeps the values only of a batch of up to 16 keys.
         """
         check_mapping("the argument of set_many", mapping)
         heads, items = heads_of_caller(), dict(mapping.items())
@@ -483,7 +485,7 @@ class AsyncCache(Named):
 
     async def _take(self, key: str) -> tuple[bool, Any]:
         taken = await self._write(mesi.Take(self.name, key), mesi.Taken)
-        return taken.found, self.decoded(taken.value) if taken.found else None
+        return taken.found, self._decoded(taken.value) if taken.found else None
 
     async def pop(self, key: str, default: Any = ABSENT) -> Any:
         """Atomically delete a key and return its value. If it is absent, return `default` or raise
@@ -507,7 +509,7 @@ class AsyncCache(Named):
         while not (await self._write(mesi.Add(self.name, key, data), mesi.Written)).done:
             if (found := await self._get_latest(key, ABSENT)) is not ABSENT:
                 return found
-        return self.decoded(data)
+        return self._decoded(data)
 
     async def popitem(self) -> tuple[str, Any]:
         """Atomically delete and return any one item. Raises KeyError if the cache is empty."""
@@ -567,10 +569,7 @@ class AsyncCache(Named):
 
     @on_loop()
     async def _open_near(self) -> None:
-        self.bring_near()
-
-    def bring_near(self) -> None:
-        """Low level: open the near cache, if one is configured. Call it on the loop."""
+        """Open the near cache, if one is configured."""
         if not (self._near and self._near_is_closed()):
             return
         driver = self._channel.driver
@@ -676,23 +675,23 @@ class AsyncCache(Named):
             await self._open_near()
         return calls
 
-    def value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
-        """Low level: decode a line, or return `default` if it is absent."""
+    def _value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
+        """Decode a line, or return `default` if it is absent."""
         value = line.value
-        return default if value is None or not line.version else self.decoded(value)
+        return default if value is None or not line.version else self._decoded(value)
 
-    def decoded(self, value: bytes) -> Any:
-        """Low level: decode stored bytes."""
+    def _decoded(self, value: bytes) -> Any:
+        """Decode stored bytes."""
         return value if self._encoder.loads is None else self._encoder.loads(value)
 
-    def entry_of(self, key: str, line: Line | mesi.Entry) -> Entry:
-        """Low level: convert a line to an `Entry`."""
+    def _entry_of(self, key: str, line: Line | mesi.Entry) -> Entry:
+        """Convert a line to an `Entry`."""
         if line.value is None or not line.version:
             raise KeyError(key)
         state = line.state
         if isinstance(line, Line) and self._lru is not None:
             state = self._lru.state((self.name, key))
-        return Entry(self.value_of(line), line.version, state)
+        return Entry(self._value_of(line), line.version, state)
 
     def _lookup(self, key: str) -> Call | Line:
         """Return the near cache's line, or the call that fetches it."""

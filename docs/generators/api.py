@@ -15,6 +15,8 @@ from coterie.clients.core import plugin as client_plugin
 from coterie.clients.plugin import blocking
 from coterie.protocols import checking, hooks, plugin, traits, waiting
 
+from .tables import table
+
 SECTIONS = {
     "Connecting": ("coterie.clients.sync", "coterie.clients.arguments"),
     "Locks": ("coterie.clients.locks",),
@@ -113,7 +115,7 @@ def async_twin(kind: type) -> Iterator[str]:
         if len(awaited) < len(others):
             yield f"In `{twin.__name__}`, await {code(awaited)}."
         else:
-            but = f" but {code(others)}" if others else ""
+            but = f" except {code(others)}" if others else ""
             yield f"In `{twin.__name__}`, await every method{but}."
 
 
@@ -156,15 +158,15 @@ def plugin_reference() -> str:
 
 def error_table() -> str:
     """An error's docstring says what it means, and then what to do."""
-    rows = ["| Error | Meaning | What to do |", "|---|---|---|"]
+    rows = []
     for name in coterie.__all__:
         if error := getattr(errors, name, None):
             meaning, step, *attributes = paragraphs(error)
             meaning += "".join(attributes).replace("\n", "").replace("- `", " `.")
             standard = [base for base in error.__bases__ if base.__module__ != errors.__name__]
             also = code(standard_name(base) for base in standard if base is not Exception)
-            rows.append(f"| `{name}`{f' (also {also})' if also else ''} | {meaning} | {step} |")
-    return "\n".join(rows)
+            rows.append((f"`{name}` (also {also})" if also else f"`{name}`", meaning, step))
+    return table(("Error", "Meaning", "What to do"), rows)
 
 
 def standard_name(kind: type) -> str:

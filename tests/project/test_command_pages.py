@@ -18,9 +18,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 @pytest.fixture(scope="module")
 def generator():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(DOCS)
-        return runpy.run_path(str(DOCS / "generate.py"))
+    return runpy.run_path(str(DOCS / "generate.py"))
 
 
 @pytest.mark.parametrize(

@@ -49,6 +49,23 @@ def test_it_is_a_mapping(client: coterie.Client, name: str, near: int) -> None:
     assert 1 not in cache
 
 
+def test_the_async_cache_has_the_mappings_methods(cluster: coterie.LocalCluster, name: str) -> None:
+    async def use() -> None:
+        async with cluster.async_client() as client:
+            cache = client.cache(name, codec="json")
+            await cache.update({"a": 1}, b=2)
+            assert await cache.setdefault("a", 9) == 1 and await cache.setdefault("c", 3) == 3
+            assert {key: value async for key, value in cache.items()} == {"a": 1, "b": 2, "c": 3}
+            assert sorted([value async for value in cache.values()]) == [1, 2, 3]
+            assert await cache.pop("c") == 3 and await cache.pop("c", None) is None
+            assert dict([await cache.popitem(), await cache.popitem()]) == {"a": 1, "b": 2}
+            for absent in (cache.pop("c"), cache.popitem()):
+                with pytest.raises(KeyError):
+                    await absent
+
+    asyncio.run(use())
+
+
 @pytest.mark.parametrize("near", [0, 10])
 def test_versioned_and_batch_methods_work_with_and_without_a_near_cache(
     client: coterie.Client, name: str, near: int
