@@ -180,11 +180,7 @@ class TimeLimitExceeded(CoterieError, TimeoutError):
     Add timeouts to the calls in which it hangs, or raise the limit.
 
     ```python
-    def report(failure):
-        if isinstance(failure.exc_value, coterie.TimeLimitExceeded):
-            print("a handler hangs")
-
-    threading.excepthook = report
+    queue.redrive(cause="TimeLimitExceeded")  # after you have raised the limit
     ```
     """
 
