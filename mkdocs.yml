@@ -33,7 +33,8 @@ nav:
   - Run it:
       - deployment.md
       - runbook.md
-      - operations.md
+      - kubernetes.md
+      - autoscaling.md
       - membership.md
       - security.md
       - monitoring.md

@@ -1,4 +1,4 @@
-# A daily backup of the cluster in kubernetes.yaml. docs/deployment.md has the steps.
+# A daily backup of the cluster in kubernetes.yaml. docs/kubernetes.md has the steps.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,4 @@
-# An idle pod with the claim CLAIM at /data, for the restore in docs/deployment.md.
+# An idle pod with the claim CLAIM at /data, for the restore in docs/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# Nodes with keys and HTTPS. docs/deployment.md has the steps to install and to scale them.
+# Nodes with keys and HTTPS. docs/kubernetes.md has the steps to install and to scale them.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -36,7 +36,7 @@ metadata:
   name: coterie
 spec:
   serviceName: coterie
-  # This alone does not change the membership: see "Scale the StatefulSet" in docs/deployment.md.
+  # This alone does not change the membership: see "Scale the StatefulSet" in docs/kubernetes.md.
   replicas: 3
   # OrderedReady would wait forever: the first node cannot become ready alone.
   podManagementPolicy: Parallel

@@ -1,5 +1,5 @@
 # Scrapes the pods of docker/kubernetes.yaml in the namespace "default", at any number of replicas.
-# docs/deployment.md creates the token and the certificate. Paths are relative to this file.
+# docs/kubernetes.md creates the token and the certificate. Paths are relative to this file.
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: coterie

@@ -2,6 +2,15 @@
 
 A node uses its log only if it holds everything the node acknowledged. Otherwise the log is set
 aside and the node rejoins as a learner under a new incarnation.
+
+    node.json    the node's name, its cluster's id and the directory's incarnation
+    starting     the progress of a slow start
+    boot         the machine's boot id, which tells a crash of the node from one of the machine
+    peers        the members' addresses, for a node with `join` in its settings
+    log/         the write-ahead log of all groups
+    snapshots/   each group's state, without the bodies in bodies/
+    bodies/      message bodies, in immutable files named GROUP-NUMBER-SIZE.bodies
+    *.aside      data that may lack acknowledged writes; only `coterie recover` reads it
 """
 
 from __future__ import annotations

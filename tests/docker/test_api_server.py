@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
 START_S = 300
-GUIDE = (ROOT / "docs" / "deployment.md").read_text()
+GUIDE = (ROOT / "docs" / "kubernetes.md").read_text()
 PODS = {"coterie-0", "coterie-1", "coterie-2"}
 
 CREDENTIALS = """
@@ -108,9 +108,9 @@ def script(heading):
 
 def test_every_pod_is_admitted_and_finds_what_it_mounts(operator):
     assert "restricted" in operator("kubectl run root --image=coterie", check=False).stderr
-    operator(script("Kubernetes"))
+    operator(script("Install"))
     operator("cp cluster/admin.key web.key; cp cluster/admin.key backup.key")  # as users' keys
-    operator(script("With a CronJob"))
+    operator(script("Back up"))
     operator("sed s/CLAIM/data-coterie-0/ docker/kubernetes-volume.yaml | kubectl apply -f -")
     until(lambda: len(operator.get("pods")) == 5, "the controllers' pods", START_S)
 
@@ -126,9 +126,7 @@ def test_every_pod_is_admitted_and_finds_what_it_mounts(operator):
             assert volume["persistentVolumeClaim"]["claimName"] in claims
     until(lambda: operator.get("pdb")["coterie"]["status"]["expectedPods"] == 3, "the budget")
 
-    operator(
-        re.search(r"store_keys\(\).*?\n}\n", GUIDE, re.S)[0] + script("Rotate keys on Kubernetes")
-    )
+    operator(re.search(r"store_keys\(\).*?\n}\n", GUIDE, re.S)[0] + script("Rotate keys"))
     rotated = operator.get("secrets")["coterie-keys"]["data"]
     assert rotated != secrets["coterie-keys"]["data"]
 

@@ -1,4 +1,4 @@
-"""Validates docker/kubernetes.yaml, and follows docs/deployment.md with it on local processes."""
+"""Validates docker/kubernetes.yaml, and follows docs/kubernetes.md with it on local processes."""
 
 import contextlib
 import re
@@ -18,8 +18,8 @@ from support.releases import ROOT
 
 MANIFEST = ROOT / "docker" / "kubernetes.yaml"
 DOCUMENTS = {d["kind"]: d for d in yaml.safe_load_all(MANIFEST.read_text())}
-GUIDE = (ROOT / "docs" / "deployment.md").read_text().split("## Kubernetes")[1].split("\n## ")[0]
-INSTALL, SCALE_UP, SCALE_DOWN = re.findall(r"```sh\n(.*?)```", GUIDE, re.S)
+GUIDE = (ROOT / "docs" / "kubernetes.md").read_text()
+INSTALL, SCALE_UP, SCALE_DOWN = re.findall(r"```sh\n(.*?)```", GUIDE, re.S)[:3]
 STORE_KEYS = re.search(r"store_keys\(\).*?\n}\n", INSTALL, re.S)[0]
 SCALE_UP = STORE_KEYS + SCALE_UP
 COTERIE = "kubectl exec coterie-0 -- coterie"
@@ -160,19 +160,18 @@ def test_scale_to_five_scrape_them_and_scale_down_and_up_again(kubernetes, tmp_p
 
 
 def script(heading):
-    page = (ROOT / "docs" / "deployment.md").read_text()
-    return re.search(rf"# {heading}\n.*?```sh\n(.*?)```", page, re.S)[1]
+    return re.search(rf"# {heading}\n.*?```sh\n(.*?)```", GUIDE, re.S)[1]
 
 
 @pytest.mark.slow
 def test_back_up_rotate_the_keys_and_restore(kubernetes, tmp_path):
-    kubernetes.run("coterie queue put jobs saved --keys web.key\n" + script("With a CronJob"))
+    kubernetes.run("coterie queue put jobs saved --keys web.key\n" + script("Back up"))
     kubernetes.run("coterie queue purge jobs --keys web.key; cp web.key missed.key")
     for step in ("prepare", "switch", "finish"):
-        rotate = script("Rotate keys on Kubernetes").replace("step=prepare", f"step={step}")
+        rotate = script("Rotate keys").replace("step=prepare", f"step={step}")
         kubernetes.run(STORE_KEYS + rotate)
     assert kubernetes.run("coterie queue put jobs x --keys missed.key || echo $?").endswith("77\n")
-    kubernetes.run(script("Restore on Kubernetes"))
+    kubernetes.run(script("Restore"))
     assert kubernetes.run("coterie queue get jobs --keys web.key") == "saved"
     assert len(list(tmp_path.glob("claims/data-*/old-*/node.json"))) == 3
     kubernetes.run("kubectl create job second --from=cronjob/coterie-backup")
@@ -196,16 +195,14 @@ def test_each_loop_stops_at_one_of_five_pods_that_does_not_come_back(kubernetes,
 
     kubernetes.pending = set()
     kubernetes.run(SCALE_UP[SCALE_UP.rindex("for pod") :])
-    kubernetes.run(script("With a CronJob"))
+    kubernetes.run(script("Back up"))
     kubernetes.pending = {"coterie-1"}  # Its zone also has coterie-4.
     kubernetes.delete_pods("coterie-1")
     kubernetes.run(f"{COTERIE} member wait --allow-dead --timeout 60")
     assert "coterie-1 has not come back" in kubernetes.run(impatient(SCALE_DOWN), code=75)
     assert states() == ["member", "dead", "member", "member", "member"]
 
-    restore = script("Restore on Kubernetes").replace(
-        'coterie-2"', 'coterie-2 coterie-3 coterie-4"'
-    )
+    restore = script("Restore").replace('coterie-2"', 'coterie-2 coterie-3 coterie-4"')
     kubernetes.run(restore, code=1)
     assert len(list(tmp_path.glob("claims/data-*/old-*/node.json"))) == 5
     assert (tmp_path / "new-data").exists()

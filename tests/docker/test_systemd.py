@@ -103,7 +103,8 @@ def host(machine):
         r"printf '[global]\nno-index = yes\nfind-links = /srv/docker/wheelhouse\n' > /etc/pip.conf;"
         "mkdir dist; mv docker/wheelhouse/coterie-*.whl dist"
     )
-    init, _, add_users = blocks("deployment.md", "Three hosts")
+    (init,) = blocks("deployment.md", "Create the keys and settings")
+    (add_users,) = blocks("deployment.md", "Add users")
     (steps,) = blocks("deployment.md", "systemd")
     install, start = steps.split("\n", 1)
     machine(f"{install}\n{init}{start}")
@@ -139,7 +140,7 @@ def test_a_killed_node_is_restarted_and_one_with_invalid_settings_is_not(host):
 
 def test_the_timer_saves_a_backup_without_an_admin(host):
     assert host.metric("coterie_placement_backup_timestamp_seconds") == 0
-    (steps,) = blocks("deployment.md", "With a systemd timer")
+    (steps,) = blocks("deployment.md", "Scheduled backups")
     host(steps)
     assert "is intact" in host("coterie snapshot verify /var/lib/coterie-backups/*.backup")
     assert host.metric("coterie_placement_backup_timestamp_seconds") > 0

@@ -14,7 +14,7 @@ from support.processes import coterie, running
 
 TOKEN = "a-token-for-this-test"
 TIMING = ("--heartbeat", "200", "--election-timeout", "1000-2000")
-"""As docs/operations.md recommends."""
+"""As docs/configuration.md recommends."""
 
 
 class Relays:

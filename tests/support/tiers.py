@@ -106,7 +106,7 @@ PARTS = {
         !protocols/mesi/ !protocols/queue/ !protocols/topic/ protocols/*memory protocols/*quotas.py
         protocols/mesi/*store protocols/queue/backlog/ */external.py
         clients/cli/ clients/config/ clients/core/ clients/plugin examples/*/coterie_
-        docker/ docs/deployment.md docs/runbook.md""",
+        docker/ docs/autoscaling.md docs/deployment.md docs/runbook.md""",
     ),
     "simulation": Part(
         "protocols/ simulation/ bench/verification/test_plugin_simulation.py",
@@ -121,8 +121,8 @@ PARTS = {
     ),
     "docker": Part(
         "docker/",
-        """docker/ .dockerignore docs/deployment.md docs/monitoring.md *metrics.py
-        */bootstrap_files.py .ci/compose .ci/engine .ci/systemd""",
+        """docker/ .dockerignore docs/deployment.md docs/kubernetes.md docs/monitoring.md
+        *metrics.py */bootstrap_files.py .ci/compose .ci/engine .ci/systemd""",
     ),
     "simulator": Part(
         "bench/verification/",

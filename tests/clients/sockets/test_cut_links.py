@@ -29,7 +29,7 @@ PEERS = ",".join(f"{name}={host}:7001" for name, host in HOSTS.items())
 BALANCER = "127.0.0.100"
 LARGE = bytes(1_000_000)
 LOWEST_TTL_S = 3.2
-"""According to docs/operations.md."""
+"""According to docs/configuration.md."""
 
 CONFIGS = {
     "recipe": (Path(__file__).parents[3] / "docker" / "haproxy.cfg").read_text(),

@@ -1,4 +1,4 @@
-"""Follows "An autoscaling group" in docs/deployment.md. Each machine is a folder and some ports."""
+"""Follows docs/autoscaling.md. Each machine is a folder and some ports."""
 
 import contextlib
 import multiprocessing
@@ -21,8 +21,8 @@ from support.ports import free_base
 from support.processes import clean_environment, command_line, running, until
 from support.releases import ROOT
 
-GUIDE = (ROOT / "docs/deployment.md").read_text().split("## An autoscaling group")[1]
-PREPARE, BOOT = re.findall(r"```sh\n(.*?)```", GUIDE.split("\n## ")[0], re.S)
+GUIDE = (ROOT / "docs/autoscaling.md").read_text()
+PREPARE, BOOT = re.findall(r"```sh\n(.*?)```", GUIDE, re.S)
 FUNCTIONS = f"""
 coterie() {{ {shlex.join(command_line())} "$@"; }}
 systemctl() {{ touch enabled; }}

@@ -1,4 +1,4 @@
-"""Follows "Three hosts" in docs/deployment.md on private network namespaces.
+"""Follows docs/deployment.md on private network namespaces.
 
 The scenario runs as a script, because it replaces its process's network and /etc/hosts.
 """
@@ -107,8 +107,8 @@ def work(writer, reader, step):
 
 
 def follow_the_guide():
-    guide = (ROOT / "docs/deployment.md").read_text().split("## Three hosts")[1].split("\n## ")[0]
-    init, start, add_user, connect = re.findall(r"```\w+\n(.*?)```", guide, re.S)
+    guide = (ROOT / "docs/deployment.md").read_text().split("## Scheduled backups")[0]
+    init, _systemd, start, add_user, connect = re.findall(r"```\w+\n(.*?)```", guide, re.S)
     site = Site()
     shell(init)
     for name in "node1", "node2", "node3":

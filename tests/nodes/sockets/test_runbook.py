@@ -344,6 +344,22 @@ def test_a_removed_node_is_not_restarted(site):
     site.check_and_write()
 
 
+def test_a_dead_node_is_replaced_under_a_new_name(site):
+    section = next(text for text in SECTIONS if text.startswith("Replace a dead node"))
+    add, finish = re.findall(r"```sh\n(.*?)```", section, re.S)
+    add = add.replace("$host:7001", site.addresses[3])
+    site.start()
+    site.check_and_write()
+    site.run("stop_node node3")
+    shutil.rmtree(site.data("node3"))
+    site.run(add.replace("host1:7001,host2:7001", site.endpoints))
+    site.run("mkdir -p node4/etc; cp -r cluster/node4 node4/etc/coterie; start_node node4")
+    assert "tolerates 1 more node failure" in site.run(finish)
+    site.run("coterie member check node1 node2 node4 --all")
+    site.run("stop_node node1")  # now every write needs the new node
+    site.check_and_write()
+
+
 BAD_ROLLOUT = r"""
 start_node() {
     case " $BROKEN " in *" $1 "*)
