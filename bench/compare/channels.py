@@ -31,7 +31,7 @@ class GroupLoad(msgspec.Struct):
     group: str
 
 
-def _layer(urls: Sequence[str]) -> Any:
+def layer_for(urls: Sequence[str]) -> Any:
     if urls[0].startswith("redis:"):
         from channels_redis.core import RedisChannelLayer
 
@@ -44,7 +44,7 @@ def _layer(urls: Sequence[str]) -> Any:
 async def group_send_rate(urls: Sequence[str], seconds: float) -> float:
     """Return the messages per second that reach every channel."""
     load = GroupLoad(urls, secrets.token_hex(8))
-    layer = _layer(urls)
+    layer = layer_for(urls)
 
     async def burst() -> None:
         for number in range(BURST):
@@ -67,7 +67,7 @@ async def group_send_rate(urls: Sequence[str], seconds: float) -> float:
 
 
 async def receive(load: GroupLoad, parent: Parent) -> None:
-    layer = _layer(load.urls)
+    layer = layer_for(load.urls)
     channels = [await layer.new_channel() for _ in range(CHANNELS // PROCESSES)]
     for channel in channels:
         await layer.group_add(load.group, channel)

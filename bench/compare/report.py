@@ -13,6 +13,7 @@ from ..harness.runs import paired_ratio
 from .workloads import BACKLOG_PER_SECOND, MORE_ROWS, OF_IDEAL, WORKLOADS
 
 OURS = "coterie"
+MICROSECONDS = "microseconds per call"
 
 STYLE = """
 :root { color-scheme: light dark }
@@ -28,14 +29,18 @@ line { stroke: currentColor }
 """
 
 
-class Row(msgspec.Struct):
-    """One workload. The dicts are by system; a ratio is coterie's figure over the rival's."""
+class Row(msgspec.Struct, omit_defaults=True):
+    """One workload. The dicts are by system; a ratio is coterie's figure over the rival's.
+
+    In the sweep, `cpu` has the same for the CPU time of clients and servers together.
+    """
 
     title: str
     unit: str
     runs: dict[str, list[float]]
     medians: dict[str, float]
     ratios: dict[str, float]
+    cpu: Row | None = None
 
 
 class Comparison(msgspec.Struct, omit_defaults=True):
@@ -51,14 +56,42 @@ class Comparison(msgspec.Struct, omit_defaults=True):
 
 
 def summarize(workload: str, runs: dict[str, list[float]]) -> Row:
+    described = (WORKLOADS | MORE_ROWS)[workload]
+    return row_of(described.title, described.unit, runs)
+
+
+def row_of(title: str, unit: str, runs: dict[str, list[float]], cpu: Row | None = None) -> Row:
     ratios = {
         name: ratio
         for name, figures in runs.items()
         if name != OURS and (ratio := paired_ratio(runs[OURS], figures)) is not None
     }
     medians = {name: median(figures) for name, figures in runs.items()}
-    described = (WORKLOADS | MORE_ROWS)[workload]
-    return Row(described.title, described.unit, runs, medians, ratios)
+    return Row(title, unit, runs, medians, ratios, cpu)
+
+
+def as_times(name: str, rates: Row) -> Row:
+    """Convert a row of calls per second into a row of the sweep."""
+    runs = {system: [round(1e6 / rate, 3) for rate in run] for system, run in rates.runs.items()}
+    return row_of(name, MICROSECONDS, runs)
+
+
+def worst_first(rows: dict[str, Row]) -> dict[str, Row]:
+    """Sort rows of times by their highest ratio."""
+    return dict(sorted(rows.items(), key=lambda row: -max(row[1].ratios.values(), default=0)))
+
+
+def show_sweep(result: Comparison) -> None:
+    """Print a line for each row and rival."""
+    lines = []
+    for name, row in result.workloads.items():
+        for rival in [one for one in row.medians if one != OURS] or [""]:
+            ratios = (one.ratios.get(rival) if one else None for one in (row, row.cpu))
+            theirs = _figure(row, rival) if rival else "-"
+            cells = (f"{ratio:.2f}" if ratio else "-" for ratio in ratios)
+            lines.append((name, _figure(row, OURS), rival or "-", theirs, *cells))
+    table(("row", OURS, "rival", "its time", "ratio", "CPU ratio"), lines)
+    click.echo("\n".join(["", f"Times are in {MICROSECONDS}.", *_notes(result)]))
 
 
 def show(result: Comparison) -> None:

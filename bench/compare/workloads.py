@@ -13,6 +13,7 @@ import random
 import struct
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from itertools import cycle
 from typing import Any, NamedTuple, TypeAlias
 
@@ -23,7 +24,7 @@ from ..harness.loops import WARM_UP_CALLS, Operation, repeat, repeat_in_tasks, s
 from ..harness.processes import Worker
 from ..harness.worker import Parent
 from ..workloads.zipf import Keys
-from .processes import PROCESSES, Kind, process_rate
+from .processes import PROCESSES, Kind, process_rates
 
 KEYS = [f"key{number}" for number in range(10_000)]
 VALUE = b"x" * 100
@@ -41,6 +42,8 @@ JOBS_PER_SECOND = 5_000
 """What one worker drains for each second of `--seconds`."""
 HEAP_PERIOD_S = 0.25
 WARM_UP_ROUNDS = 10
+PROCESS_ROUND_MIN_S = 0.5
+"""In a shorter round, the processes would not all run at the same time."""
 WAIT_S = 30.0
 _STAMP = struct.Struct("d")
 
@@ -49,6 +52,9 @@ Call: TypeAlias = Callable[[], Any]
 
 Measure: TypeAlias = Callable[[Any, float], Any]
 """Takes a `System` and the seconds. Returns the figure, or a coroutine that does."""
+
+Prepare: TypeAlias = Callable[[Any, float, int], AbstractContextManager[Callable[[], float]]]
+"""Takes a `System`, the seconds and the rounds. Yields a function that runs one round."""
 
 
 @functools.cache
@@ -124,14 +130,12 @@ def on_cache(call_of: Callable[[Any], Call], *, tasks: int = 0, volatile: bool =
     return measure
 
 
-def in_processes(kind: Kind) -> Measure:
-    def measure(system: Any, seconds: float) -> float:
-        try:
-            return process_rate(kind, system.urls(), len(KEYS), VALUE, seconds)
-        finally:
-            system.delete_queue("unread")
+def in_processes(kind: Kind) -> Prepare:
+    def prepare(system: Any, seconds: float, rounds: int) -> Any:
+        seconds = max(seconds, PROCESS_ROUND_MIN_S)
+        return process_rates(kind, system, len(KEYS), VALUE, seconds, rounds)
 
-    return measure
+    return prepare
 
 
 def lock_rate(lock: Any, seconds: float) -> float:
@@ -261,9 +265,11 @@ class Workload(NamedTuple):
     measure: Measure | None = None
     unit: str = "per second"
     needs: str = ""
-    """An optional package without which the row is skipped."""
+    """Optional packages, separated by spaces, without which the row is skipped."""
     more: tuple[str, ...] = ()
     """Keys of `MORE_ROWS`. The same run then returns a tuple, with their figures after its own."""
+    prepare: Prepare | None = None
+    """Replaces `measure` in a row whose start takes too long to repeat it in each round."""
 
 
 STORES, VOLATILE = ("redis", "etcd"), ("durable", "redis")
@@ -301,11 +307,13 @@ WORKLOADS = {
     "queue_latency": Workload(
         f"put to receipt at {RATE}/s", ("nats", "redis", "rabbitmq"), unit="ms"
     ),
-    "get_processes": Workload(f"get, {PROCESSES} processes", ("redis",), in_processes("get")),
-    "set_processes": Workload(f"set, {PROCESSES} processes", ("redis",), in_processes("set")),
-    "put_processes": Workload(f"put, {PROCESSES} processes", ("redis",), in_processes("put")),
+    "get_processes": Workload(f"get, {PROCESSES} processes", STORES, prepare=in_processes("get")),
+    "set_processes": Workload(f"set, {PROCESSES} processes", STORES, prepare=in_processes("set")),
+    "put_processes": Workload(
+        f"put, {PROCESSES} processes", ("redis", "rabbitmq"), prepare=in_processes("put")
+    ),
     "lock_processes": Workload(
-        f"acquire + release, {PROCESSES} processes", ("redis",), in_processes("lock")
+        f"acquire + release, {PROCESSES} processes", STORES, prepare=in_processes("lock")
     ),
     "backlog": Workload(
         "backlog of 1 KiB, fill", ("nats",), more=("backlog_drain", "backlog_heap")

@@ -6,8 +6,8 @@ from statistics import median
 from typing import Any, NamedTuple
 
 RIVALS = {"rabbitmq": "RabbitMQ", "etcd": "etcd", "redis": "Redis", "nats": "NATS"}
-# With many more processes than cores, reruns leave a ratio's range. Our own rate repeats.
-WITHOUT_RATIO = ("get_processes", "set_processes", "put_processes", "lock_processes")
+# With many more processes than cores, reruns leave the range of a ratio to Redis.
+WITHOUT_REDIS = ("get_processes", "set_processes", "put_processes", "lock_processes")
 
 
 class Run(NamedTuple):
@@ -50,7 +50,7 @@ class Results(NamedTuple):
             for name, found in result["workloads"].items():
                 row = rows.setdefault(name, Row(found["title"], found["unit"], {}))
                 for system, figures in found["runs"].items():
-                    if system == "coterie" or name not in WITHOUT_RATIO:
+                    if system != "redis" or name not in WITHOUT_REDIS:
                         row.runs.setdefault(system, []).extend(figures)
         return rows
 

@@ -10,7 +10,7 @@ import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 
 from ...harness.clusters import heap_bytes
@@ -30,6 +30,8 @@ class System(ABC):
 
     durability: str
     version = ""
+    http = ""
+    """The URL of its HTTP API."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.stack = stack
@@ -63,6 +65,14 @@ class System(ABC):
         self.stack.callback(process.wait)
         self.stack.callback(process.kill)
         self._servers.append((process, log))
+
+    def urls(self) -> list[str]:
+        """The addresses for a client in another process."""
+        return []
+
+    def without_log(self) -> AbstractContextManager[None]:
+        """Keep writes only in memory meanwhile, if that is a setting of the server."""
+        return nullcontext()
 
     def pids(self) -> list[int]:
         return [process.pid for process, _ in self._servers]

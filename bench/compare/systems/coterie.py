@@ -22,6 +22,7 @@ class Coterie(System):
     async def start(self) -> None:
         self.version = version("coterie")
         self.cluster = self.stack.enter_context(temporary_cluster("fsync"))
+        self.http = self.cluster.http[0]
         async with self.cluster.async_client(timeout=w.WAIT_S) as client:
             await client.cache("bench").set_many(dict.fromkeys(w.KEYS, w.VALUE))
 
@@ -72,9 +73,12 @@ class Coterie(System):
     def urls(self) -> list[str]:
         return list(self.cluster.endpoints)
 
-    def delete_queue(self, name: str) -> None:
+    def delete_queue(self, name: str) -> int:
         with self.cluster.client() as client:
-            client.queue(name).delete()
+            queue = client.queue(name)
+            held = queue.qsize()
+            queue.delete()
+            return held
 
     def django_backend(self) -> dict[str, Any]:
         backend = "coterie.clients.contrib.django.CoterieCache"

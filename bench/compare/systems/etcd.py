@@ -8,11 +8,11 @@ from functools import partial, partialmethod
 from types import SimpleNamespace
 from typing import Any
 
-import aetcd  # type: ignore[import-untyped,unused-ignore]
 import aiohttp
 
 from ....nodes.ports import find_free
 from .. import workloads as w
+from ..etcd_client import acquire_and_release, client_for
 from .base import HOST, System, version_of
 
 TRANSACTION_MAX = 128
@@ -47,8 +47,11 @@ class Etcd(System):
                         return
         raise RuntimeError("no member is the leader")
 
+    def urls(self) -> list[str]:
+        return [f"etcd://{HOST}:{self.port}"]
+
     def _client(self) -> Any:
-        return aetcd.Client(HOST, self.port, options={"grpc.enable_http_proxy": 0})
+        return client_for(self.urls()[0])
 
     @asynccontextmanager
     async def async_cache(self, volatile: bool) -> AsyncIterator[Any]:
@@ -63,14 +66,9 @@ class Etcd(System):
             )
 
     async def lock(self, seconds: float, tasks: int = 1) -> float:
-        # aetcd's own lock takes a new lease for each acquire, which would be a third commit.
-        async def once(name: bytes) -> None:
-            steps = client.transactions
-            await client.transaction([steps.create(name) == 0], [steps.put(name, b"", lease)], [])
-            await client.delete(name)
-
         async with self._client() as client:
             lease = await client.lease(round(seconds + w.WAIT_S))
+            once = partial(acquire_and_release, client, lease=lease)
             return await w.task_rate([partial(once, b"lock%d" % n) for n in range(tasks)], seconds)
 
     lock_tasks = partialmethod(lock, tasks=w.LOCK_TASKS)

@@ -90,6 +90,14 @@ class Rabbitmq(System):
             channel.basic_qos(prefetch_count=PREFETCH)
             yield channel
 
+    def urls(self) -> list[str]:
+        return [f"amqp://{HOST}:{self._parameters.port}/%2F?heartbeat=0"]
+
+    def delete_queue(self, name: str) -> int:
+        """It only empties the queue, because a put would not create it again."""
+        with self._channel() as channel:
+            return int(channel.queue_purge(name).method.message_count)
+
     def put(self, seconds: float) -> float:
         with self._channel() as channel:
             channel.confirm_delivery()
@@ -121,13 +129,12 @@ class Rabbitmq(System):
             )
 
     def mixed_jobs(self, seconds: float) -> tuple[float, ...]:
-        urls = [f"amqp://{HOST}:{self._parameters.port}/%2F?heartbeat=0"]
         figures = []
         with self._channel() as channel:
             fill = partial(_fill, channel, mixed_jobs.QUEUE)
             for prefetch in (1, PREFETCH):
                 channel.queue_declare(mixed_jobs.QUEUE, durable=True, arguments=QUORUM)
-                figures.append(mixed_jobs.time_over_ideal(fill, urls, seconds, prefetch))
+                figures.append(mixed_jobs.time_over_ideal(fill, self.urls(), seconds, prefetch))
                 channel.queue_delete(mixed_jobs.QUEUE)
         return tuple(figures)
 

@@ -64,11 +64,11 @@ class Redis(System):
     async def group_send(self, seconds: float) -> float:
         from ..channels import group_send_rate
 
-        with self._without_log():
+        with self.without_log():
             return await group_send_rate(self.urls(), seconds)
 
     @contextmanager
-    def _without_log(self) -> Iterator[None]:
+    def without_log(self) -> Iterator[None]:
         with self._client() as client:
             client.config_set("appendonly", "no")
             yield
@@ -80,21 +80,23 @@ class Redis(System):
 
     @contextmanager
     def cache(self, volatile: bool) -> Iterator[Any]:
-        with self._without_log() if volatile else nullcontext(), self._client() as client:
+        with self.without_log() if volatile else nullcontext(), self._client() as client:
             yield SimpleNamespace(get=client.get, get_many=client.mget, set=client.set)
 
     @asynccontextmanager
     async def async_cache(self, volatile: bool) -> AsyncIterator[Any]:
-        with self._without_log() if volatile else nullcontext():
+        with self.without_log() if volatile else nullcontext():
             async with self._async_client() as client:
                 yield SimpleNamespace(get=client.get, get_many=client.mget, set=client.set)
 
     def urls(self) -> list[str]:
         return [f"redis://{HOST}:{self.port}"]
 
-    def delete_queue(self, name: str) -> None:
+    def delete_queue(self, name: str) -> int:
         with self._client() as client:
+            held: int = client.xlen(name)
             client.delete(name)
+            return held
 
     def django_backend(self) -> dict[str, Any]:
         backend = "django.core.cache.backends.redis.RedisCache"

@@ -13,12 +13,13 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.bench.compare import command, mixed_jobs, report
+from coterie.bench.compare.sweep.rows import CELLS, INTERFACES
 from coterie.bench.compare.workloads import WORKLOADS
 
 from support.processes import command_line
 
 SERVERS = ("redis-server", "etcd", "nats-server", "rabbitmq-server")
-CLIENTS = ("hiredis", "aetcd", "nats", "pika", "dramatiq", "taskiq_redis")
+CLIENTS = ("hiredis", "aetcd", "nats", "pika", "dramatiq", "taskiq_redis", "django_tasks_rq")
 MISSING = [name for name in SERVERS if not shutil.which(name)]
 MISSING += [name for name in CLIENTS if not importlib.util.find_spec(name)]
 NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
@@ -59,6 +60,39 @@ def test_every_workload_runs_on_all_its_systems(tmp_path):
         assert found["workloads"][name]["ratios"]["nats"] > 0
     assert "appendfsync always" in found["systems"]["redis"]["durability"]
     assert list(tmp_path.iterdir()) == [page]
+
+
+def sweep(*patterns):
+    arguments = ["--seconds=0.05", "--pairs=1", "--json", *(f"--row={one}" for one in patterns)]
+    run = CliRunner().invoke(command.compare, arguments, catch_exceptions=False)
+    return run, json.loads(run.stdout)
+
+
+@pytest.mark.slow
+@NEEDS_RIVALS
+@pytest.mark.parametrize("interface", INTERFACES)
+def test_every_row_of_the_sweep_runs_on_all_its_systems(interface):
+    run, found = sweep(f"{interface}.*")
+    assert run.exit_code == 0, run.stderr
+    rows = found["workloads"]
+    assert set(rows) == {name for name, cell in CELLS.items() if cell.interface == interface}
+    for row in rows.values():
+        assert tuple(row["ratios"]) == tuple(row["cpu"]["ratios"]) == INTERFACES[interface].rivals
+    worst = [max(row["ratios"].values()) for row in rows.values()]
+    assert worst == sorted(worst, reverse=True)
+
+
+@pytest.mark.slow
+@NEEDS_RIVALS
+def test_the_sweep_goes_on_after_a_row_that_fails(tmp_path, monkeypatch):
+    script = f'[ "$4" = SET ] || exec {shutil.which("redis-cli")} "$@"'  # It stores nothing.
+    (tmp_path / "redis-cli").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "redis-cli").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    run, found = sweep("command.set.100B", "command.cancel")
+    assert run.exit_code == 1 and "repeat one with --row" in run.stderr
+    assert list(found["workloads"]) == ["command.cancel"]
+    assert "on redis: RuntimeError: a key has the wrong" in found["failures"]["command.set.100B"]
 
 
 @pytest.mark.slow
@@ -117,6 +151,8 @@ def test_a_missing_rival_is_skipped(tmp_path, monkeypatch):
     [
         ("--rival etcd", "etcd is not on PATH"),
         ("--rival nats --only get", "nats runs none of the selected workloads"),
+        ("--row sync.nothing", "'sync.nothing' matches no row"),
+        ("--sweep --only get", "use --row"),
         ("--report missing/report.html", "cannot write in missing"),
     ],
 )
