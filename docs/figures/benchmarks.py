@@ -61,7 +61,7 @@ def stores(results: Results) -> str:
 
 
 def queues(results: Results) -> str:
-    names = results.rounds("queues")[0]["workloads"]
+    names = [name for name, row in results.rows().items() if {"rabbitmq", "nats"} & {*row.runs}]
     return comparison(results, names, ("rabbitmq", "redis", "nats"))
 
 

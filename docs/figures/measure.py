@@ -25,7 +25,6 @@ import click
 from benchmarks import TITLES
 
 import coterie
-from coterie.bench.compare.workloads import WORKLOADS
 from coterie.bench.workloads import http
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -62,7 +61,7 @@ def compare(names: Iterable[str]) -> Set:
 
 FAILOVER = "failover --kills 1 --idle-near-caches 400 --workload"
 WORKER_ROWS = ("dramatiq", "taskiq")
-QUEUE_ROWS = [name for name in TITLES if {"rabbitmq", "nats"} & {*WORKLOADS[name].rivals}]
+QUEUE_ROWS = ("consume", "put", "queue", "queue_tasks", "queue_latency")
 
 SETS = {
     "stores": compare(name for name in TITLES if name not in (*QUEUE_ROWS, *WORKER_ROWS)),

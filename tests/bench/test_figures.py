@@ -193,7 +193,8 @@ def test_every_part_is_rendered(load, measure):
     assert {*load("benchmarks").TITLES, "backlog", "mixed_jobs"} == set(WORKLOADS)
     text = text.replace("\N{EN DASH}", "-")
     assert "| `get` | `get` | 4,000 (4,000-4,000) | 4.0 (4.0-4.0) | 4.0 (4.0-4.0) |" in text
-    assert "| `set_processes` | 4,000 (4,000-4,000) | | |" in text
+    assert "| `set_processes` | 4,000 (4,000-4,000) | | 4.0 (4.0-4.0) |" in text
+    assert "| `put_processes` | 4,000 (4,000-4,000) | 4.0 (4.0-4.0) | | |" in text
     assert "| Lock operations over HTTP | 2,500 | 600 (600-600) |" in text
     assert "0.90 (0.90-0.90) for puts" in text  # with keys
     assert "| 0.70 cores (0.70-0.70) | 32 KiB (32-32) | 0 |" in text
