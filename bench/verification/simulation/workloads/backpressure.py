@@ -23,8 +23,8 @@ QUEUE = "narrow"
 SETTINGS = QueueSettings(LONG_LEASE_US, max_length=3, max_bytes=300, on_full=BLOCK)
 BATCHES = ([b"s"], [b"s"], [b"s"], [b"L" * 250], [b"m" * 60] * 3)
 
-OVERTAKEN_MAX = 3
-"""A few puts may pass, because a returned message can take back the room of a called producer."""
+OVERTAKEN_MAX = 2
+"""A put may pass a wait that was called, and then lost its room or asked for more."""
 
 
 class BlockedProducer:
@@ -77,18 +77,19 @@ class BlockedProducer:
             raise Violation(f"{QUEUE}: {self._process.name} has overtaken {wait} {count} times")
 
     def _lines(self) -> Iterator[Line]:
-        """A deposed leader may still have a line, which nobody follows."""
+        """Not that of a deposed leader, which nobody follows. Nor during a shortage of memory,
+        when the leader passes over the puts that do not fit."""
         checker = self._process.checkers.queues
         for engine in checker._up_to_date(QUEUE):
             plugin: Any = engine._plugins["queue"]
-            for dispatcher in plugin._dispatchers.values():
-                if QUEUE in dispatcher.producers.lines:
+            for group, dispatcher in plugin._dispatchers.items():
+                if QUEUE in dispatcher.producers.lines and not plugin.port.memory_shortage(group):
                     yield dispatcher.producers.lines[QUEUE]
 
     async def _consume(self) -> None:
         while not self._is_done:
             await self._process.attempt(self._take())
-            await self._process.rest(0.5)
+            await self._process.rest(0.2)
 
     async def _take(self) -> None:
         await (await self._queue.get(timeout=0.5)).ack()
