@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -10,6 +11,7 @@ from typing import Any
 
 from .....clients.aio import AsyncClient
 from .....clients.sync import Client
+from ....harness.loops import warm_up
 from .base import WAIT_S, Api, Awaited, result_of
 
 CACHE = "sweep"
@@ -21,6 +23,9 @@ class Coterie(Api):
         self.cache = self.client.cache(CACHE)
         self._queues: dict[str, Any] = {}
         self._topics: dict[str, Any] = {}
+        if not self.is_async:  # A short row makes too few calls to reach its full speed.
+            keys = (f"absent{number}" for number in itertools.count())
+            warm_up(lambda: self.cache.get(next(keys)))
         return self
 
     async def _connect(self, stack: AsyncExitStack) -> Any:
