@@ -8,40 +8,55 @@ exclude_docs: |
   generators/
   __pycache__/
 nav:
-  - Build with it:
+  - Start:
       - index.md
+  - Guides:
       - clients.md
       - locks.md
       - queues.md
       - jobs.md
-      - topics.md
       - cache.md
       - memoize.md
+      - topics.md
       - pytest.md
+      - plugins.md
   - Frameworks:
       - workers.md
       - celery.md
       - dramatiq.md
       - taskiq.md
-      - django.md
       - django-tasks.md
-      - channels.md
+      - django.md
       - fastapi.md
       - flask.md
+      - channels.md
       - rate-limits.md
       - from-redis.md
-  - Run it:
+  - Operate:
       - deployment.md
-      - runbook.md
       - kubernetes.md
       - autoscaling.md
+      - sizing.md
       - membership.md
       - security.md
       - monitoring.md
-      - configuration.md
-      - sizing.md
+      - runbook.md
       - redis-store.md
-  - Design:
+  - Reference:
+      - api.md
+      - errors.md
+      - plugin-api.md
+      - commands.md
+      - http.md
+      - configuration.md
+      - limits.md
+      - metrics.md
+      - status-codes.md
+      - guarantees.md
+      - compatibility.md
+      - upgrading.md
+      - benchmarks.md
+  - Internals:
       - design/index.md
       - design/replication.md
       - design/membership.md
@@ -53,23 +68,8 @@ nav:
       - design/memory.md
       - design/transport.md
       - design/glossary.md
-  - Change it:
-      - testing.md
-      - plugins.md
       - protocol.md
-  - Reference:
-      - api.md
-      - errors.md
-      - plugin-api.md
-      - commands.md
-      - limits.md
-      - metrics.md
-      - status-codes.md
-      - http.md
-      - guarantees.md
-      - compatibility.md
-      - upgrading.md
-      - benchmarks.md
+      - testing.md
 validation:
   omitted_files: warn
   anchors: warn

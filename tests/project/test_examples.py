@@ -113,7 +113,7 @@ def test_the_topic_guide_reports_a_gap(cluster, tmp_path):
 def test_the_cache_guide_stores_what_it_says(cluster, tmp_path):
     result = run(examples("docs/cache.md"), cluster, tmp_path)
 
-    assert result.stdout.splitlines() == ["b'Ada'", "3600.0", "1", "['user:42:name']"]
+    assert result.stdout.splitlines() == ["b'Ada'", "3600.0", "1", "booked", "['user:42:name']"]
     assert result.stderr == ""
     with cluster.client() as client:
         assert client.cache("carts", codec="json")["42"] == {"apples": 4}
