@@ -67,7 +67,7 @@ class FullQueue(Harness):
         super().turn(commit=commit)
         self.plugin.check()
 
-    def sleep(self, seconds):
+    def advance(self, seconds):
         self.pass_time(seconds)
         self.rest()
 
@@ -182,11 +182,11 @@ def test_a_turn_passes_on(env, how):
         env.watch(ANN, size=0)
     elif how == "dies":
         env.port.disconnected.add(ANN)
-        env.sleep(0.3)
+        env.advance(0.3)
     else:
-        env.sleep(0.6)
+        env.advance(0.6)
         env.line_up(BOB)
-        env.sleep(0.6)
+        env.advance(0.6)
     assert env.called() == [BOB]
 
 
@@ -200,14 +200,14 @@ def test_a_dead_producer_is_not_called(env):
 def test_a_turn_outlasts_a_slow_upload(env):
     env.free()
     assert env.watch(ANN, bytes=2 * producers.UPLOAD_BYTES_PER_S).met
-    env.sleep(2.5)
+    env.advance(2.5)
     assert (env.stores(NEWCOMER), env.stores(ANN)) == (0, 1)
 
 
 def test_tickets_keep_the_order_under_a_new_leader(env):
     tickets = {client: env.watch(client).ticket for client in (BOB, ANN)}
     env.elect()
-    env.sleep(0.5)
+    env.advance(0.5)
     env.line_up(CAT)
     for client in (ANN, BOB):
         env.watch(client, ticket=tickets[client])
