@@ -115,6 +115,13 @@ def test_overlapping_writes_keep_their_order_on_every_key(harness):
     assert not harness.home.writes.batches
 
 
+@pytest.mark.parametrize("key", "kl")
+def test_a_single_write_waits_for_a_bulk_write_of_its_key(harness, key):
+    harness.request(set_many("kl"), 1)
+    assert call(harness, Set(CACHE, key, b"later"), 2).done
+    assert read(harness, key).value == b"later"
+
+
 def test_a_dirty_line_is_written_back_first():
     harness = CacheHarness(("1", "2"))
     harness.set_owned("1", b"owned")
