@@ -143,6 +143,8 @@ def test_a_mistyped_queue_is_not_found(api):
     assert api.post("reschedule", id=1, delay=1).error == "NotFound"
     assert api.post("unschedule", schedule="s").error == "NotFound"
     assert api.get("schedules").error == "NotFound"
+    assert api.get("messages", key="k").error == "NotFound"
+    assert api.get("messages", delayed="true").error == "NotFound"
 
 
 @pytest.mark.parametrize(
