@@ -478,12 +478,17 @@ class CacheMachine(StateMachine):
             return failure
         cache, now_us = operation.cache, moment.real_time_us
         first = _take_numbers(moment, len(operation.keys))
-        heads = []
+        stored = self.tables[cache].rows if cache in self.tables else {}
+        heads, new = [], {}
         rows = zip(operation.keys, operation.values, operation.ttls_us, strict=True)
         for version, (key, value, ttl_us) in enumerate(rows, first):
-            old = self._store((cache, key), Row(version, value, ttl_us and now_us + ttl_us))
-            if old is not None and (head := head_in(old.value)):
+            row = Row(version, value, ttl_us and now_us + ttl_us)
+            if key not in stored:
+                new[key] = pack(row)
+            elif (old := self._store((cache, key), row)) and (head := head_in(old.value)):
                 heads.append((key, head))
+        if new:
+            self._store_new(cache, new)
         if share := self.share_of(cache):
             self.shrink(cache, share)
         return WrittenMany(len(operation.keys), first, tuple(heads))
