@@ -60,7 +60,7 @@ class Line(msgspec.Struct, eq=False):
     """The waits of one queue.
 
     - `order`: the ticket and client of each wait that is not called, sorted.
-    - `is_stopped`: the queue's own limits leave no room for one of those.
+    - `is_stopped`: one of those waits for consumers to make room.
     - `called`, `proposed`: the room of all waits in that state.
     """
 
@@ -89,6 +89,21 @@ class Line(msgspec.Struct, eq=False):
     @property
     def promised(self) -> Room:
         return self.called.plus(self.proposed)
+
+
+def _fits(queue: Queue, needs: Room, promised: Room) -> bool:
+    if promised.size:
+        return queue.has_room(*promised.plus(needs))
+    return is_satisfied(queue, ROOM, *needs)
+
+
+def _can_consumers_help(queue: Queue, needs: Room, promised: Room) -> bool:
+    """False if a put that does not fit waits for a delay to end, or exceeds the queue's limits."""
+    store, settings = queue.store, queue.settings
+    held = store.delayed.count + store.behind_delay
+    if 0 < settings.max_length < held + needs.size or 0 < settings.max_bytes < needs.bytes:
+        return False
+    return store.length + promised.size > held
 
 
 class BlockedProducers:
@@ -124,7 +139,11 @@ class BlockedProducers:
         wait.needs = Room(request.size, max(1, request.bytes))
         wait.until_s = self._port.now() + CONSUMER_TTL_S
         line.add(client, wait)
-        self._call_next(queue, line, polling=client)
+        # Every wait polls, so one that cannot be called must not visit the others.
+        if not _fits(queue, wait.needs, line.promised):
+            line.is_stopped |= _can_consumers_help(queue, wait.needs, line.promised)
+        elif self._nodes_have_room(queue.name, *line.promised.plus(wait.needs)):
+            self._call_next(queue, line, polling=client)
         status = ConditionStatus(False, wait.ticket)
         if wait.is_called:
             spare = self._share_of_spare(queue, line)
@@ -157,20 +176,19 @@ class BlockedProducers:
             del self.lines[name]
 
     def _call_next(self, queue: Queue, line: Line, polling: ClientId | None = None) -> None:
-        """A put that the nodes cannot hold is passed over, because no consumer could help it."""
+        """Pass over a put that no consumer could help, such as one that the nodes cannot hold."""
         position, line.is_stopped = 0, False
         while position < len(line.order):
             client = line.order[position][1]
             needs, promised = line.waits[client].needs, line.promised
-            total = promised.plus(needs)
             if client != polling and not self._port.is_connected(client):
                 self._end(queue.name, client)
-            elif not (
-                queue.has_room(*total) if promised.size else is_satisfied(queue, ROOM, *needs)
-            ):
-                line.is_stopped = True
-                return
-            elif not self._nodes_have_room(queue.name, *total):
+            elif not _fits(queue, needs, promised):
+                if _can_consumers_help(queue, needs, promised):
+                    line.is_stopped = True
+                    return
+                position += 1
+            elif not self._nodes_have_room(queue.name, *promised.plus(needs)):
                 position += 1
             else:
                 line.call(position)

@@ -5,6 +5,7 @@ import pytest
 from coterie.protocols import features
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
+from coterie.protocols.queue.bounds import HOUR_US
 from coterie.protocols.queue.delivery import producers
 from coterie.protocols.queue.messages import (
     BLOCK,
@@ -246,6 +247,53 @@ def test_a_put_that_the_nodes_cannot_hold_stops_nobody(env):
     env.free(2)
     assert env.called() == [BOB]
     assert env.stores(NEWCOMER) == 1
+
+
+@pytest.mark.parametrize("limit", [{"max_length": LENGTH}, {"max_bytes": LENGTH}], ids=str)
+@pytest.mark.parametrize("group", ["", "g"])
+def test_a_put_that_waits_for_a_delay_stops_nobody(limit, group):
+    env = FullQueue(**limit)
+    env.free(LENGTH)
+    env.stores(NEWCOMER, group=group, delay_us=HOUR_US)
+    if group:
+        env.stores(NEWCOMER, group=group)
+    assert not env.watch(ANN, size=LENGTH, bytes=LENGTH).met
+    assert env.stores(NEWCOMER) == 1
+    env.free()
+    assert env.watch(BOB).met
+    assert env.stores(BOB) == 1
+    env.free(len(env.ids))
+    assert env.called() == [ANN]
+
+
+@pytest.mark.parametrize("setting", ["max_length", "max_bytes"])
+def test_a_put_above_a_lowered_limit_stops_nobody(setting):
+    env = FullQueue(**{setting: LENGTH})
+    env.free(LENGTH - 1)
+    assert not env.watch(ANN, size=LENGTH, bytes=LENGTH).met
+    env.line_up(BOB)
+    env.request(Configure("q", QueueSettings(on_full=BLOCK, **{setting: LENGTH - 1})))
+    env.rest()
+    assert env.called() == [BOB]
+    assert env.stores(NEWCOMER) == 1
+
+
+def test_a_large_put_keeps_its_place_while_the_room_is_only_promised(env):
+    env.line_up(ANN)
+    env.watch(BOB, size=LENGTH)
+    env.line_up(CAT)
+    env.free(LENGTH)
+    assert env.called() == [ANN]
+    env.line_up(CAT)
+
+
+def test_a_poll_on_full_nodes_does_not_visit_the_other_waits(env, monkeypatch):
+    env.free()
+    checks = []
+    monkeypatch.setattr(env.plugin.quotas, "has_room", lambda *args: bool(checks.append(args)))
+    clients = range(100, 150)
+    env.line_up(*clients)
+    assert len(checks) <= 2 * len(clients)
 
 
 def test_the_waits_are_bounded(env, monkeypatch):
