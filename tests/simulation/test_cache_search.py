@@ -263,15 +263,15 @@ def a_part_covers_one_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def parts_wait_for_clears(patch: pytest.MonkeyPatch) -> None:
-    start = WriteScheduler._start_part
+    start = WriteScheduler._start
 
-    def start_part(self: WriteScheduler, part: Any) -> None:
-        if clear := self.batches.get((part.name[0], "")):
-            clear.queued.append(part)
+    def waiting(self: WriteScheduler, write: Any) -> None:
+        if clear := self.batches.get((write.name[0], "")):
+            clear.queued.append(write)
         else:
-            start(self, part)
+            start(self, write)
 
-    patch.setattr(WriteScheduler, "_start_part", start_part)
+    patch.setattr(WriteScheduler, "_start", waiting)
 
 
 def the_first_part_responds(patch: pytest.MonkeyPatch) -> None:
@@ -290,7 +290,7 @@ def the_first_part_responds(patch: pytest.MonkeyPatch) -> None:
         (held_keys_share_a_part, "bulk"),
         (a_part_covers_one_key, "bulk"),
         (the_first_part_responds, "bulk"),
-        (parts_wait_for_clears, "bulk clears"),
+        (parts_wait_for_clears, "bulk queues"),
         (no_deduplication, "bulk evictions"),
         (without(WriteScheduler, "_recall"), "bulk recalls"),
         (every_change_is_copied, "bulk moves"),

@@ -2,11 +2,12 @@
 
 It must take its turn on each key as a single write does, so the scheduler splits it into *parts*.
 A key that is in use has a part of its own, so a slow holder delays the readers of that key alone.
+That part joins a batch as a single write does, so many writers of the same keys share a commit.
 All other keys share one part, and that is where the saving comes from.
 
 The backend gets the operation once all parts have begun. The client gets the response once all have
-finished. Bulk writes cannot deadlock: each queues on all its keys at once, and the queue of a key
-keeps its order. A part never waits for a clear, because that clear waits for the other parts.
+finished. Bulk writes cannot deadlock: each queues on all its keys at once, and waits only for
+batches of earlier writes. A part never waits for a clear, because that waits for the other parts.
 """
 
 from __future__ import annotations

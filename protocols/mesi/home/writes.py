@@ -52,8 +52,8 @@ class WriteBatch:
 
     `fetches` and `queued` are the reads and later writes that wait for it. `invalidation` is None
     while a clear waits for earlier writes to its cache. `dirty` means that the backend's value may
-    be outdated. `owner` is set when the owner's write-back has joined. A batch with a `part` has
-    no `writes`.
+    be outdated. `owner` is set when the owner's write-back has joined. A batch that `is_shared`
+    covers several names, and has only one write: a `Part`.
     """
 
     __slots__ = (
@@ -61,9 +61,9 @@ class WriteBatch:
         "dirty",
         "fetches",
         "invalidation",
+        "is_shared",
         "name",
         "owner",
-        "part",
         "queued",
         "unapplied",
         "writes",
@@ -77,7 +77,7 @@ class WriteBatch:
         self.unapplied = 0
         self.dirty = False
         self.owner: Owner | None = None
-        self.part: Part | None = None
+        self.is_shared = False
         self.fetches: dict[FetchKey, Fetch] = {}
         self.queued: list[Write] = []
 
@@ -90,7 +90,7 @@ class WriteBatch:
         return not self.unapplied and self.is_invalidated
 
     def may_be_joined(self, now: float) -> bool:
-        is_closed = self.part or self.dirty or self.fetches or self.queued
+        is_closed = self.is_shared or self.dirty or self.fetches or self.queued
         return not is_closed and now < self.began_at + JOIN_S
 
 
@@ -294,9 +294,7 @@ class WriteScheduler:
         remote, now = self._backend.remote, self._port.now()
         overtaken = self._backend.cancel_reads(name) if remote else ()
         clear, batch = self.batches.get((cache, "")), self.batches.get(name)
-        if type(write) is Part:
-            self._start_part(write)
-        elif clear is not None:
+        if clear is not None and type(write) is not Part:
             clear.queued.append(write)
         elif batch is None:
             batch = self._open(name)
@@ -325,28 +323,15 @@ class WriteScheduler:
         for part in write.split(used, idle):
             self._start(part)
 
-    def _start_part(self, part: Part) -> None:
-        if part.name in self.batches:
-            self.batches[part.name].queued.append(part)
-            return
-        batch = self._open(part.name)
-        batch.part, batch.unapplied = part, 1
-        self.batches.update(dict.fromkeys(part.others, batch))
-        self.counts["writes"] += 1 + len(part.others)
-        self._execute(batch)
-        part.whole.unbegun -= 1
-        if not part.whole.unbegun:
-            self._backend.write(part.whole)
-
-    def _finish_part(self, part: Part) -> list[Write]:
+    def _finish_part(self, part: Part) -> Write | None:
         """Release the part's other names. Return its bulk write, if that is now complete."""
         for name in part.others:
             del self.batches[name]
         part.whole.unfinished -= 1
         if part.whole.unfinished:
-            return []
+            return None
         self._further_keys -= len(part.whole.operation.keys) - 1
-        return [part.whole]
+        return part.whole
 
     def _start_behind_reads(self, name: Name) -> None:
         for write in self.behind_reads.pop(name)[1]:
@@ -365,7 +350,7 @@ class WriteScheduler:
             ):
                 self._changed.append(batch)
         if batch.invalidation is not None:
-            self._backend.write(write)
+            self._begin(batch, write)
 
     def _execute(self, batch: WriteBatch) -> None:
         """Invalidate and store in parallel."""
@@ -373,7 +358,20 @@ class WriteScheduler:
         floor = self._floor(batch)
         batch.invalidation = self._invalidations.start(batch.name, floor, self._port.now())
         for write in batch.writes:
+            self._begin(batch, write)
+
+    def _begin(self, batch: WriteBatch, write: Write) -> None:
+        """Pass a write to the backend, or for the last of its parts, a bulk write."""
+        if type(write) is not Part:
             self._backend.write(write)
+            return
+        if write.others:
+            batch.is_shared = True
+            self.batches.update(dict.fromkeys(write.others, batch))
+            self.counts["writes"] += len(write.others)
+        write.whole.unbegun -= 1
+        if not write.whole.unbegun:
+            self._backend.write(write.whole)
 
     def _finish(self, batch: WriteBatch) -> None:
         """Answer the writes, then run the waiting fetches, then the waiting writes."""
@@ -390,7 +388,10 @@ class WriteScheduler:
             self._restore_owner(batch, batch.owner)
         self.contended = bool(batch.fetches or batch.queued) or (cache, "") in self.batches
         now = self._port.now()
-        for write in batch.writes if batch.part is None else self._finish_part(batch.part):
+        for member in batch.writes:
+            write = self._finish_part(member) if type(member) is Part else member
+            if write is None:
+                continue
             assert write.result is not None
             del self._unfinished[write.identity]
             self.latencies.append(now - write.began_at)
@@ -423,9 +424,9 @@ class WriteScheduler:
     def check(self) -> None:
         counted: dict[str, int] = {}
         for (cache, key), batch in self.batches.items():
-            assert batch.part is None or not batch.writes
+            assert not batch.is_shared or len(batch.writes) == 1
             if batch.name != (cache, key):
-                assert batch.part is not None and (cache, key) not in self._directory.held
+                assert batch.is_shared and (cache, key) not in self._directory.held
             elif key:
                 counted[cache] = counted.get(cache, 0) + 1
         assert counted == self._busy_keys

@@ -122,6 +122,19 @@ def test_a_single_write_waits_for_a_bulk_write_of_its_key(harness, key):
     assert read(harness, key).value == b"later"
 
 
+def test_the_writers_of_the_same_keys_share_a_commit():
+    harness = CacheHarness()
+    overlapping = [set_many("klm"), Set(CACHE, "l", b""), delete_many("mk"), set_many("lx")] * 5
+    for sequence, write in enumerate([set_many("klm"), *overlapping], 1):
+        harness.request(write, sequence)
+        harness.deliver()
+    harness.commit()
+    assert len(harness.home.port.proposals) == len(overlapping)
+    harness.run()
+    harness.check()
+    assert len(harness.results) == 1 + len(overlapping) and not harness.home.writes.batches
+
+
 def test_a_dirty_line_is_written_back_first():
     harness = CacheHarness(("1", "2"))
     harness.set_owned("1", b"owned")
