@@ -13,6 +13,7 @@ from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
+from ....protocols.mesi.messages import COUNT_MAX, COUNT_MIN
 from ...cache.counts import Count
 from ...cache.keys import key as stored_key
 from .._shared.site import site_at
@@ -64,6 +65,11 @@ def _new_id() -> bytes:
     return secrets.token_bytes(8)
 
 
+def _whole(number: float) -> int:
+    """The nearest that a count can take. Dramatiq allows any number, such as an infinite limit."""
+    return int(min(max(number, COUNT_MIN), COUNT_MAX))
+
+
 def _member_id(key: str) -> bytes | None:
     """Return an id for a message's arrival at a barrier, which is the same in each run."""
     message = finishing() or current.get()
@@ -92,7 +98,7 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         def add_once() -> bool:
             # A limiter tries this before each `incr`, so it must cost only a read.
             if (stored := self.cache.get(name)) is None:
-                if self.cache.add(name, (int(value), (write, FIRST_ID)), ttl=ttl / 1000):
+                if self.cache.add(name, (_whole(value), (write, FIRST_ID)), ttl=ttl / 1000):
                     return True
                 stored = self.cache.get(name, _NOTHING)
             return write in stored[1]
@@ -100,12 +106,12 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         return call(add_once)
 
     def incr(self, key: str, amount: int, maximum: int, ttl: int) -> bool:
-        return self._count(key, amount, ttl, maximum=int(maximum)).counted
+        return self._count(key, amount, ttl, maximum=_whole(maximum)).counted
 
     def decr(self, key: str, amount: int, minimum: int, ttl: int) -> bool:
         # Only a barrier stops at 1. A limiter gives back what each run has taken.
         if minimum != 1:
-            return self._count(key, -amount, ttl, minimum=int(minimum)).counted
+            return self._count(key, -amount, ttl, minimum=_whole(minimum)).counted
         member = _member_id(key) or _new_id()
         return call(lambda: self._barriers.arrive(key, member, amount, ttl / 1000))
 
@@ -114,7 +120,7 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
     ) -> bool:
         def room_beside_others() -> int:
             others = self.cache.get_many([stored_key(one) for one in keys() if one != key])
-            return int(maximum - sum(total for total, _ in others.values()))
+            return _whole(maximum - sum(total for total, _ in others.values()))
 
         if not (count := self._count(key, amount, ttl, maximum=call(room_beside_others))):
             return False

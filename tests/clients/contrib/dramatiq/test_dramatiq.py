@@ -1,5 +1,6 @@
 """What the Dramatiq adapter does beyond Dramatiq's own tests, which `.ci/dramatiq` runs."""
 
+import math
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -7,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from dramatiq.errors import ConnectionFailed
 from dramatiq.middleware import Retries
-from dramatiq.rate_limits import Barrier
+from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter, WindowRateLimiter
 
 import coterie
 from coterie.clients.contrib.dramatiq import (
@@ -54,6 +55,14 @@ def test_a_write_whose_response_is_lost_counts_once(url, monkeypatch, is_worker,
     assert not backend.decr("left", 3, 0, 600_000)
     assert backend.cache.ttl(coterie.key("left")) is not None
     assert backend.decr("left", 2, 0, 600_000)
+
+
+@pytest.mark.parametrize("kind", [ConcurrentRateLimiter, WindowRateLimiter])
+@pytest.mark.parametrize("limit", [math.inf, 10**30, 2.5])
+def test_a_limit_may_be_any_number(url, kind, limit):
+    limiter = kind(CoterieRateLimiterBackend(url), "slots", limit=limit)
+    with limiter.acquire(), limiter.acquire():
+        pass
 
 
 def test_an_add_whose_response_is_lost_knows_its_own_value(url, monkeypatch):
