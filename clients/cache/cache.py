@@ -353,6 +353,7 @@ class AsyncCache(Named):
 
         Args:
             ttl: The key's time to live after this addition. Without it, the key keeps its expiry.
+                A key that has no expiry gets this one even if nothing is added.
             id: Makes the call safe to repeat: an addition whose id the count remembers is counted,
                 and changes nothing. A count remembers its latest 64 ids.
             after: An earlier id. The count then remembers all ids from that one on, and no others.
