@@ -6,6 +6,8 @@ Commands are imported on use, so `coterie lock` starts without loading the node.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import io
 import os
@@ -165,6 +167,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line; exits 64 on wrong usage, 130 on Ctrl-C."""
     if arguments is None and len(sys.argv) > 1:  # Otherwise the process is another program's.
         _survive_hangups(sys.argv[1])
+        # The interpreter's last garbage collections would take a quarter of a short command's time.
+        atexit.register(gc.freeze)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # closed by the caller

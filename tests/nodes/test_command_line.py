@@ -42,6 +42,18 @@ def test_help_names_every_command_and_loads_none() -> None:
     assert run.stderr == "coterie.__main__"
 
 
+@pytest.mark.parametrize(("arguments", "is_frozen"), [("", True), ("['--help']", False)])
+def test_only_a_command_of_its_own_process_skips_the_last_collections(arguments, is_frozen):
+    script = (
+        "import atexit, gc, sys\n"
+        "from coterie.__main__ import main\n"
+        "atexit.register(lambda n=gc.get_freeze_count(): print(gc.get_freeze_count() > n))\n"
+        f"main({arguments})"
+    )
+    output = subprocess.check_output([sys.executable, "-c", script, "--help"], text=True)
+    assert output.endswith(f"{is_frozen}\n")
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
