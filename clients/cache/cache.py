@@ -760,9 +760,11 @@ class AsyncCache(Named):
         entries = await self._read_all(calls, mesi.Entry)
         return dict(zip(expired.values(), entries, strict=True))
 
-    def _read_call(self, key: str) -> Call:
+    def _read_call(self, key: str, *, latest: bool = False) -> Call:
+        """Build a read that passes the near cache by. `latest` overrides bounded staleness."""
         plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
-        return (plugin.home_read if plugin else node_read)(self.name, key, self._bounded)
+        bounded = self._bounded and not latest
+        return (plugin.home_read if plugin else node_read)(self.name, key, bounded)
 
     async def _read_into(self, lines: dict[str, Any]) -> None:
         """Set each key of `lines` to its entry, without a near cache."""

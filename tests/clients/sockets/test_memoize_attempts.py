@@ -162,6 +162,28 @@ def test_a_miss_waits_for_five_round_trips(cluster, name, monkeypatch, result):
     assert asyncio.run(main()) == [5, 5, 1]
 
 
+def test_a_miss_leaves_no_line_for_its_write_to_invalidate(cluster, name, monkeypatch):
+    reads = []
+
+    def submit(driver, call, submit=Driver.submit):
+        if isinstance(call.operation, mesi.Read | mesi.Get):
+            reads.append(type(call.operation))
+        submit(driver, call)
+
+    async def function(number):
+        return number
+
+    async def main():
+        async with cluster.async_client() as client:
+            cache = client.cache(name)
+            await cache.get_many(map(str, range(1_000)))  # finds the homes
+            monkeypatch.setattr(Driver, "submit", submit)
+            await cache.memoize()(function)(0)
+
+    asyncio.run(main())
+    assert set(reads) == {mesi.Get}
+
+
 def test_processes_wait_for_one_result_that_they_cannot_decode(callers, monkeypatch):
     kind = collections.namedtuple("Local", "x")
     backend = Backend(lambda: kind(0), WAITERS)
