@@ -18,6 +18,7 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.bounds import NAME_MAX
 from ...protocols.queue.messages import (
+    BLOCK,
     CHANGED_MAX,
     CancelMessages,
     CauseCounts,
@@ -187,10 +188,9 @@ def _put_error(name: str, settings: QueueSettings | None, result: object) -> Bas
         text += f" (last known limits: max_length={length}, max_bytes={size})"
     if result.code is Code.TOO_LARGE:
         return TooLarge(f"the put is too large for the queue {name!r}: {text}")
-    return Full(
-        f"the queue {name!r} is full: {text}; "
-        "add consumers, or configure(max_length=…, on_full='block')"
-    )
+    blocks = settings is not None and settings.on_full == BLOCK
+    change = "max_length=…" if blocks else "max_length=…, on_full='block'"
+    return Full(f"the queue {name!r} is full: {text}; add consumers, or configure({change})")
 
 
 class AsyncQueue(Named):

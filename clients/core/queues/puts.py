@@ -144,7 +144,7 @@ class Puts:
     def _abandon(self, put: PutRequest) -> None:
         if put.blocked and not put.completed:
             put.queue.blocked.remove(put)
-        self._finish(put, FULL)
+        self._finish(put, put.queue.refusal or FULL)
 
     def flush(self, now: float) -> None:
         if self._undecided:
@@ -342,6 +342,7 @@ class Puts:
             else:
                 self._finish(put, failure)
         if waiting:
+            queue.refusal = failure
             queue.blocked = deque(sorted((*queue.blocked, *waiting), key=_number))
         for put in waiting:
             put.sent, put.blocked = False, True

@@ -49,6 +49,7 @@ class QueueState(msgspec.Struct, eq=False):
       `has_unsent_begin`: this turn has added a begun report.
       `releasing`: the tokens of its releases that the leader has yet to confirm.
     - `blocked`: puts waiting for space, in order. `unblocking`: how many are being retried.
+      `refusal`: why they wait.
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
     - `response_s`: how long the last declaration or settlement took, with its commit.
@@ -76,6 +77,7 @@ class QueueState(msgspec.Struct, eq=False):
     releasing: dict[int, None] = {}
     blocked: deque[PutRequest] = msgspec.field(default_factory=deque)
     unblocking: int = 0
+    refusal: Failure | None = None
     joins: list[Call] = []
     streams: dict[int, Stream] = {}
     get_stream: Stream | None = None

@@ -516,6 +516,17 @@ def test_a_nonblocking_put_is_rejected(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs")[0] == 2
 
 
+def test_puts_that_waited_in_vain_name_the_cause(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
+    user.put("jobs", b"a", defaults=BLOCKING)
+    user.put("jobs", b"b")
+    no_memory = Failure(Code.FULL, "n1 is short of memory", (NOT_REMEMBERED,))
+    cluster.refuse = lambda plugin, operation: no_memory if isinstance(operation, Put) else None
+    puts = [user.put("jobs", body, waits=True, deadline=user.now + 1.0) for body in (b"c", b"d")]
+    user.pass_time(1.1)
+    assert [put.result for put in puts] == [no_memory] * 2
+
+
 def test_a_lost_notification_of_space_costs_a_keepalive(cluster: QueueCluster) -> None:
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", defaults=BLOCKING)
