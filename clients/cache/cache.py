@@ -68,6 +68,7 @@ from .requests import (
     all_written,
     broadcast,
     first_failure,
+    has_redis_store,
     partitions,
     parts,
     request_all,
@@ -631,6 +632,8 @@ class AsyncCache(Named):
         if len(many.keys) <= self._singly_max:
             return await self._write_all(many.singles(), heads)
         count, places = len(await partitions(self._channel)), range(len(many.keys))
+        if await has_redis_store(self._channel):  # Its homes take no bulk writes.
+            return await self._write_all(many.singles(), heads)
         writes: list[Any] = []
         for start in places[::KEYS_AT_ONCE]:
             if start:
@@ -661,8 +664,8 @@ class AsyncCache(Named):
             for write, call, result in zip(sent, calls, results, strict=True):
                 if _is_lost_set(write, call.result):
                     writes += [mesi.Delete(self.name, key) for key in _keys_of(write)]
-                elif type(write) is mesi.SetMany and isinstance(result, Full | TooLarge):
-                    writes += write.singles()  # It stored nothing, but some of its keys may fit.
+                elif type(write) in mesi.BULK and isinstance(result, Full | TooLarge):
+                    writes += write.singles()  # It changed nothing, but single writes may fit.
                 else:
                     ended.append((write, result))
         return _count_written(ended, {} if heads is None else heads)

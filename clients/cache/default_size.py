@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import enum
 import json
-from functools import partial
 
 from ...protocols.mesi import messages as mesi
-from ..core.cache.plugin import PLUGIN
 from ..core.cache.reads import ReadRequest
 from ..errors import expect
 from ..runtime.channel import Channel
-from ..runtime.driver import Driver
+from .requests import has_redis_store
 
 MEMORY_DIVISOR = 4
 """Leaves most of a node's memory to queues and other caches."""
@@ -31,14 +29,8 @@ async def default_size(channel: Channel, least: int) -> int | None:
     """Return None for a Redis store, in which the nodes cannot evict."""
     response = await channel.request(ReadRequest(operation=mesi.GetCacheStats()), True)
     status = json.loads(expect(response, mesi.CacheStats).status)
-    if await channel.run(partial(_has_store, channel.driver)):
+    if await has_redis_store(channel):
         return None
     limit = status["memory"]["limit_bytes"] or status["memory"]["default_limit_bytes"]
     most = mesi.VOLATILE_BYTES
     return max(least, min(most, limit // MEMORY_DIVISOR or most))
-
-
-async def _has_store(driver: Driver) -> bool:
-    assert driver.core is not None
-    reports = driver.core.nodes.supported.values()
-    return any(versions.get(PLUGIN) == mesi.EXTERNAL for _, versions in reports)

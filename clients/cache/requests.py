@@ -121,6 +121,17 @@ async def _partitions(driver: Driver) -> range:
     return range(1, core.partitions + 1)
 
 
+async def has_redis_store(channel: Channel) -> bool:
+    """Whether a node has reported one. False until a node has answered."""
+    return await channel.run(partial(_has_redis_store, channel.driver))
+
+
+async def _has_redis_store(driver: Driver) -> bool:
+    assert driver.core is not None
+    reports = driver.core.nodes.supported.values()
+    return any(versions.get(PLUGIN) == mesi.EXTERNAL for _, versions in reports)
+
+
 async def request_all(channel: Channel, calls: Sequence[Call], at_once: int = AT_ONCE) -> list[Any]:
     """Send calls in batches and return their results in order, with failures as exceptions."""
     channel.attach()

@@ -52,7 +52,7 @@ LABELS = {
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
         - DeleteSettings DropSettings ListHolders VolatileRoom Evict
-        SetMany DeleteMany WrittenMany ResolveMany
+        SetMany DeleteMany WrittenMany
         Count Counted CheckCount
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",

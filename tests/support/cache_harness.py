@@ -42,7 +42,6 @@ from coterie.protocols.mesi.messages import (
     NearResponse,
     Owned,
     Resolve,
-    ResolveMany,
     Set,
     WriteBack,
     Written,
@@ -96,8 +95,6 @@ class Log:
 
     def _note_bulk_deletion(self, operation: Any, first: int) -> None:
         keys = operation.keys if isinstance(operation, DeleteMany) else ()
-        if isinstance(operation, ResolveMany):
-            keys = [row.key for row in operation.rows if row.value is None]
         self.gone.update(((operation.cache, key), n) for n, key in enumerate(keys, first))
 
 

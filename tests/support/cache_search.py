@@ -196,7 +196,6 @@ SMALL = (
     BULK("bulk queues", clears=1, bulk=(set_many("ml"), set_many("lk"))),
     BULK("bulk retries", retries=1, elections=1, ticks=1, tick_s=TAKEOVER_S + 0.01),
     BULK("bulk evictions", reads=1, retries=1, volatile=True),
-    BULK("bulk stores", reads=1, external=True, bulk=(set_many("lk"), delete_many("kl"))),
     BULK("bulk moves", warm=(), handovers=1, elections=1, direct=True, volatile=True),
     BULK("bulk recalls", modifies=2, readers=TWO, warm=(), direct=True),
 )

@@ -8,6 +8,9 @@ All other keys share one part, and that is where the saving comes from.
 The backend gets the operation once all parts have begun. The client gets the response once all have
 finished. Bulk writes cannot deadlock: each queues on all its keys at once, and waits only for
 batches of earlier writes. A part never waits for a clear, because that waits for the other parts.
+
+A home with a remote store takes no bulk writes. No write joins a batch there, so overlapping ones
+would run one after another, each holding all its keys while it waits.
 """
 
 from __future__ import annotations

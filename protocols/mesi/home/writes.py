@@ -44,6 +44,7 @@ NO_VERSION = -1
 BUSY = Failure(
     Code.BUSY, f"the limit of {WRITES_MAX} writes is pending in this partition; retry later"
 )
+NO_BULK = Failure(Code.TOO_LARGE, "a Redis store takes no bulk writes; write each key singly")
 MOVED = Failure(Code.NOT_LEADER, "the partition's leader changed before the write began; retry")
 
 
@@ -135,6 +136,8 @@ class WriteScheduler:
         original = self._unfinished.get(write.identity)
         if original is not None:
             original.request, original.position = request, position
+        elif is_bulk and self._backend.remote:
+            self._respond(write, NO_BULK)
         elif len(self._unfinished) + self._further_keys >= WRITES_MAX:
             self._respond(write, BUSY)
         else:
@@ -317,9 +320,8 @@ class WriteScheduler:
             return
         used: list[Name] = []
         idle: list[Name] = []
-        remote = self._backend.remote  # A read of any name may be in progress.
         for name in write.names():
-            (used if remote or name in held or name in batches else idle).append(name)
+            (used if name in held or name in batches else idle).append(name)
         for part in write.split(used, idle):
             self._start(part)
 

@@ -61,7 +61,6 @@ from ..messages import (
     Reserve,
     Reserved,
     Resolve,
-    ResolveMany,
     Saved,
     Set,
     SetMany,
@@ -182,7 +181,6 @@ class CacheMachine(StateMachine):
             Clear: self._clear,
             SetMany: self._set_many,
             DeleteMany: self._delete_many,
-            ResolveMany: self._resolve_many,
             Expire: self._expire,
             Evict: self._evict,
             Resolve: self._resolve,
@@ -502,14 +500,6 @@ class CacheMachine(StateMachine):
                 if head := head_in(old.value):
                     heads.append((key, head))
         return WrittenMany(count, _take_numbers(moment, len(operation.keys)), tuple(heads))
-
-    def _resolve_many(self, moment: Moment, operation: ResolveMany) -> Result:
-        first, rows = moment.number, operation.rows
-        for number, row in enumerate(rows, first):
-            moment.number = number
-            self._resolve(moment, row)
-        heads = tuple((row.key, row.head) for row in rows if row.head)
-        return WrittenMany(sum(row.done for row in rows), first, heads)
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0

@@ -15,6 +15,7 @@ from coterie.protocols.mesi.home.volatile import OTHER_TERM
 from coterie.protocols.mesi.messages import (
     HEAD_MARK,
     READS_MAX,
+    Delete,
     DeleteMany,
     Read,
     ReadMany,
@@ -22,6 +23,9 @@ from coterie.protocols.mesi.messages import (
     SetMany,
 )
 from coterie.protocols.mesi.validation import VALUE_BYTES_MAX, validate
+
+from support.clusters import new_cluster
+from support.redis_server import NEEDED, redis_server
 
 KEYS = [f"k{number}" for number in range(300)]
 
@@ -61,6 +65,21 @@ def test_few_keys_and_those_of_a_write_back_cache_go_singly(client, name, sent, 
     cache = client.cache(name, near=1_000, write_back=write_back)
     cache.set_many(dict.fromkeys(KEYS[:count], b"v"))
     assert [type(write) for write in sent] == [Set] * count
+
+
+@NEEDED
+def test_keys_go_singly_to_a_redis_store(sent, monkeypatch):
+    async def not_reported(channel):
+        return False
+
+    with redis_server() as server, new_cluster(1, store=server.url) as one, one.client() as client:
+        cache = client.cache("c")
+        cache.set_many(dict.fromkeys(KEYS, b"v"))
+        assert cache.delete_many(KEYS) == len(KEYS)
+        assert [type(write) for write in sent] == [Set] * len(KEYS) + [Delete] * len(KEYS)
+        monkeypatch.setattr(cache_api, "has_redis_store", not_reported)
+        cache.set_many(dict.fromkeys(KEYS, b"v"))
+        assert cache.delete_many(KEYS) == len(KEYS)
 
 
 def test_a_bounded_near_cache_reads_its_own_batch(client, name):

@@ -20,7 +20,7 @@ from coterie.protocols.mesi.state import machine
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.mesi.validation import VALUE_BYTES_MAX, validate
-from coterie.protocols.plugin import Failure, Moment, Request
+from coterie.protocols.plugin import Moment, Request
 
 from support.cache_harness import CACHE, CacheHarness
 from support.settings_cluster import SettingsCluster
@@ -43,9 +43,9 @@ def numbered(count, start="k"):
     return [f"{start}{number}" for number in range(count)]
 
 
-@pytest.fixture(params=["durable", "volatile", "external"])
+@pytest.fixture(params=["durable", "volatile"])
 def harness(request):
-    return CacheHarness(volatile=request.param == "volatile", external=request.param == "external")
+    return CacheHarness(volatile=request.param == "volatile")
 
 
 def call(harness, write, sequence):
@@ -197,30 +197,20 @@ def test_a_handover_copies_a_write_that_follows_the_values():
     assert harness.results[CLIENT, 2] == written
 
 
-@pytest.mark.parametrize("external", [False, True])
-def test_each_key_has_its_own_ttl(external):
-    cluster = SettingsCluster(external=external)
+def test_each_key_has_its_own_ttl():
+    cluster = SettingsCluster()
     cluster.call(1, SetMany(CACHE, ("k", "l"), (b"", b""), (SECOND_US, 0)))
     assert 0 < cluster.call(1, GetTtl(CACHE, "k")).ttl_us <= SECOND_US
     cluster.run(1.5)
     assert cluster.call(1, delete_many("kl")).count == 1
 
 
-def test_more_keys_than_one_task_of_the_store_takes():
-    cluster, keys = SettingsCluster(external=True), numbered(READS_MAX)
-    assert cluster.call(1, set_many(keys)).count == READS_MAX
-    assert cluster.call(1, Size(CACHE)).count == READS_MAX
-    assert cluster.call(1, delete_many([*keys[1:], "absent"])).count == READS_MAX - 1
-    assert cluster.call(1, Size(CACHE)).count == 1
-
-
-def test_a_full_store_refuses_sets_and_takes_deletions():
+@pytest.mark.parametrize("write", [set_many("kl"), delete_many("kl")])
+def test_a_home_with_a_redis_store_takes_none(write):
     cluster = SettingsCluster(external=True)
-    cluster.call(1, set_many("kl"))
-    cluster.store.refusal = Failure(Code.FULL, "the store is full")
-    cluster.run(1)
-    assert cluster.call(1, set_many("xy")).code is Code.FULL
-    assert cluster.call(1, delete_many("klx")).count == 2
+    cluster.call(1, Set(CACHE, "k", b""))
+    assert cluster.call(1, write) == writes.NO_BULK
+    assert cluster.call(1, Size(CACHE)).count == 1
 
 
 def test_a_full_node_refuses_only_a_write_that_adds_memory():
