@@ -19,6 +19,7 @@ from ....protocols.queue.messages import (
     ROOM,
     ConditionStatus,
     GetStats,
+    QueueSettings,
     QueueStatsList,
     Row,
     Stored,
@@ -76,6 +77,12 @@ def size_of(rows: tuple[Row, ...]) -> int:
 def _bytes_of(put: PutRequest) -> int:
     """What `max_bytes` counts."""
     return put.size - len(put.rows) * ROW_BYTES
+
+
+def _waits_in_vain(put: PutRequest, settings: QueueSettings) -> bool:
+    """Whether the queue no longer blocks, or the put exceeds its limits."""
+    too_large = 0 < settings.max_length < len(put.rows) or 0 < settings.max_bytes < _bytes_of(put)
+    return settings.on_full != BLOCK or too_large
 
 
 class Puts:
@@ -371,13 +378,12 @@ class Puts:
         result: Any = call.result
         if type(result) is QueueStatsList and result.queues:
             queue.settings = result.queues[0].settings
-            if queue.settings.on_full != BLOCK:
-                blocked = list(queue.blocked)
-                queue.blocked.clear()
-                for put in blocked:
-                    put.blocked = False
-                if blocked:
-                    self._requeue(queue, blocked)  # the new policy decides
+            retried = [put for put in queue.blocked if _waits_in_vain(put, queue.settings)]
+            for put in retried:
+                put.blocked = False
+            if retried:
+                queue.blocked = deque(put for put in queue.blocked if put.blocked)
+                self._requeue(queue, retried)  # the new settings decide
 
     def _unblock(self, queue: QueueState, result: object) -> None:
         """Retry the first blocked put, and those after it for which the leader has room."""

@@ -614,6 +614,20 @@ def test_a_put_that_can_never_fit_fails_at_once(cluster: QueueCluster) -> None:
     assert code(put) is Code.TOO_LARGE
 
 
+@pytest.mark.parametrize("limit", ["max_length", "max_bytes"])
+def test_a_blocked_put_above_a_lowered_limit_fails(cluster: QueueCluster, limit: str) -> None:
+    user = QueueClient(cluster)
+    user.put("jobs", b"a", defaults=QueueSettings(on_full=BLOCK, **{limit: 3}))
+    large = user.put("jobs", b"b", b"c", b"d", waits=True)
+    small = user.put("jobs", b"e", waits=True)
+    assert not large.completed and not small.completed
+    lowered = Configure("jobs", QueueSettings(on_full=BLOCK, **{limit: 2}))
+    cluster.table("jobs").apply(cluster.replicas[1].moment, lowered)
+    user.pass_time(2.0)
+    assert large.completed and code(large) is Code.TOO_LARGE
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"e"]
+
+
 def test_a_put_that_can_never_fit_does_not_fail_its_batch(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     defaults = QueueSettings(max_bytes=10)
