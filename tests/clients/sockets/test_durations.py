@@ -88,5 +88,6 @@ def test_every_duration_may_be_a_timedelta(cluster):
         assert call(cache, "touch", "a") and call(cache, "incr", "d")
         assert call(cache, "replace", "a", b"")
         assert call(cache, "cas", "a", b"new", cache.get_with_meta("a").version)
-        assert call(cache, "memoize")(abs)(-1) == 1 and cache.clear() == 5
+        assert call(cache, "count", "e") and call(cache, "count_recent", "f", maximum=1)
+        assert call(cache, "memoize")(abs)(-1) == 1 and cache.clear() == 7
     assert called == {(n, a) for n, a, _ in public_methods() if not n.startswith("Async")}
