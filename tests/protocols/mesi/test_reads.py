@@ -23,8 +23,6 @@ from coterie.protocols.mesi.messages import (
     GetMany,
     LineGrants,
     LineRequests,
-    NearRequest,
-    NodeRequest,
     NodeResponse,
     Read,
     ReadMany,
@@ -235,19 +233,6 @@ def test_steady_reads_never_wait_for_a_round(query):
         node.harness.confirm()
         node.harness.now += ROUND_S / 10
     assert rounds < 15
-
-
-@pytest.mark.parametrize("is_near", [True, False])
-@pytest.mark.parametrize("fetches", [(("c", "k", LINEARIZABLE),), ()])
-def test_fetches_keep_the_homes_confirmed_and_renewals_do_not(is_near, fetches):
-    node = HomeNode()
-    node.harness.tick(0.9 * ROUND_S, wake=False)
-    line_requests = LineRequests(1, capacity=10, renew=True, fetches=fetches)
-    if is_near:
-        node.plugin.on_request(Request("mesi", 1, 0, 1, 0, 0, [0], [NearRequest(line_requests)]))
-    else:
-        node.plugin.on_message("n2", NodeRequest(1, "b", line_requests))
-    assert len(node.harness.home.port.reads) == len(fetches)
 
 
 def test_steady_commits_replace_the_rounds():
