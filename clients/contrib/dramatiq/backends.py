@@ -13,7 +13,6 @@ from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
-from ....protocols.mesi.messages import COUNT_MAX, COUNT_MIN
 from ...cache.counts import Count
 from ...cache.keys import key as stored_key
 from .._shared.site import site_at
@@ -66,8 +65,8 @@ def _new_id() -> bytes:
 
 
 def _whole(number: float) -> int:
-    """The nearest that a count can take. Dramatiq allows any number, such as an infinite limit."""
-    return int(min(max(number, COUNT_MIN), COUNT_MAX))
+    """Clamp a number to a count's 64 bits. Dramatiq allows any, such as an infinite limit."""
+    return int(min(max(number, -(2**63)), 2**63 - 1))
 
 
 def _member_id(key: str) -> bytes | None:
