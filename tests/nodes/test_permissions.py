@@ -175,6 +175,7 @@ def about(kind, name):
         queue.WatchQueues: queue.WatchQueues(1, (("open", 0), (name, 0))),
         queue.GetStats: queue.GetStats(name, exact=True),
         mesi.NearRequest: fetch("open", name),
+        mesi.CheckCount: mesi.CheckCount(mesi.Count(name, "open", 1)),
         topic.Publish: topic.Publish(((1, "open", b""), (2, name, b""))),
         topic.UpdateFeed: topic.UpdateFeed(0, 1, add=("open", name)),
     }

@@ -505,7 +505,9 @@ class Lazy(dict[Any, Any]):
         self.made.pop(key, None)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401  (`[]` is ours)
+        if key not in self:
+            return default
+        return self[key]
 
     def pop(self, key: Any) -> Any:  # type: ignore[override]
         found = self[key]
