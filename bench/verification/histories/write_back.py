@@ -23,7 +23,7 @@ LEASED_NS = int(0.97 * MARGIN_S * 1e9)
 def stale_read(history: Sequence[Record], evicts: bool, refused: Collection[int] = ()) -> str:
     """Describe a read that missed a stored write, or a local one whose lease held. "" if none.
 
-    `refused` are the values whose write-back got `Full`, which ends ownership before the lease.
+    `refused` are the values whose write-back was refused, which ends ownership before the lease.
     """
     records: list[Any] = sorted(history, key=lambda record: record.returned or 0)
     # These may take effect at any later time.

@@ -54,7 +54,7 @@ class CacheChecker(Checker):
         self.store = store
         self._partitions = scenario.drawn.groups - 1
         self.refused: dict[str, list[bytes]] = {}
-        """By key, the values whose write-back got `Full`."""
+        """By key, the values whose write-back a node refused."""
         self.known: dict[Name, float] = {}
         """The highest version any client saw, plus 0.5 once the key was seen absent."""
         self.history: dict[Name, deque[tuple[float, float]]] = {}

@@ -45,7 +45,7 @@ class CacheKeysChecker:
         self._writes = {key: [KeyWrite(ABSENT, -1.0, -1.0)] for key in KEYS}
         self._count = 0
         self.refused_s: dict[str, float] = {}
-        """By key, when a write-back last got `Full`."""
+        """By key, when a node last refused a write-back."""
 
     def next_ttl(self) -> int:
         self._count += 1

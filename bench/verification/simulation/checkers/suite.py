@@ -41,6 +41,8 @@ class Checkers:
         count = scenario.drawn.groups - 1
         self.reached: set[str] = set()
         """The names of the `PATHS` that the run has reached."""
+        self.with_short_requests: set[int] = set()
+        """Clients whose requests can expire within a cache's lease, which real ones cannot."""
         self.strict = StrictChecker()
         self.locks = LockChecker()
         self.events = EventChecker()
@@ -101,9 +103,11 @@ class Checkers:
 
     def on_response(self, request: Request, results: Sequence[Result]) -> None:
         """Note the write-backs that a node refuses. Their client may never get the response."""
+        may_expire = request.client in self.with_short_requests
+        codes = (Code.FULL, Code.STALE_REQUEST) if may_expire else (Code.FULL,)
         for write, result in zip(request.operations, results, strict=True):
-            full = type(result) is Failure and result.code is Code.FULL
-            if full and type(write) is WriteBack and write.term:
+            is_refused = type(result) is Failure and result.code in codes
+            if is_refused and type(write) is WriteBack and write.term:
                 if write.cache in self.caches:
                     self.caches[write.cache].refused.setdefault(write.key, []).append(write.value)
                 elif self.cache_keys is not None:

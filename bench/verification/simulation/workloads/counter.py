@@ -29,6 +29,8 @@ def start(process: Process) -> None:
     if process.checkers.partitions and process.chance(0.67):
         if not process.scenario.options.strict:
             process.core.not_after_us = process.random.choice(NOT_AFTER_US)
+            if process.core.not_after_us < max(NOT_AFTER_US):
+                process.checkers.with_short_requests.add(process.core.client)
         process.core.add_plugin(plugin := TallyClientPlugin(process))
         process.repeat(plugin.step, cancels=0.02)
 
