@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+import os
 import re
 import signal
 import subprocess
@@ -151,6 +152,7 @@ def test_a_worker_that_was_paused_replaces_no_success(site_on, cluster, retries)
     with site.worker() as paused:
         until(lambda: site.lines("started"), "the first run")
         paused.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, paused.pid, os.WSTOPPED)  # Its threads do not stop at once.
         site.touch("go")
         with site.worker():
             assert site.app.results([result]) == ["first"]

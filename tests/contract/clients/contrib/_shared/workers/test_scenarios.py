@@ -62,6 +62,7 @@ def test_no_job_is_lost_with_a_leader_and_a_worker(site_on, tmp_path):
             until(lambda: site.queue.stats()["running"], "jobs to die with their worker")
         (tmp_path / "stop-6").unlink()
         with site.worker():
+            until(lambda: len(site.lines("done")) >= len(numbers), "the remaining jobs", 120)
             site.until(ready=0, leased=0, delayed=0, dead=0)
         assert set(site.lines("done")) == set(map(str, numbers))
         assert site.app.results(sent) == list(numbers)
