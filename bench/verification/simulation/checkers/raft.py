@@ -113,8 +113,9 @@ class RaftChecker:
 
     def wiped(self, node: SimulatedNode) -> None:
         self._rollbacks |= node.rolled_back
-        # Its earlier acknowledgements still count towards commitment.
-        self._replaced.append((node.name, self._views.pop(node.name).kept))
+        if node.name in self._views:  # or else it has never started on these disks
+            # Its earlier acknowledgements still count towards commitment.
+            self._replaced.append((node.name, self._views.pop(node.name).kept))
 
     def durable(self, node: SimulatedNode, records: Sequence[Record]) -> None:
         """These records are about to be reported durable."""
