@@ -126,6 +126,10 @@ class BlockedProducers:
         self._count = 0
         self._last_ticket = 0
 
+    def close(self) -> None:
+        """Stop marking queues, because the term has ended. Its puts may still be resolved."""
+        self._mark_dirty = lambda name: None
+
     def watch(self, queue: Queue, client: ClientId, request: WatchCondition) -> ConditionStatus:
         """Add, renew or end a client's wait."""
         if not request.size:

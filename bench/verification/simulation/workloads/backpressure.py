@@ -7,7 +7,7 @@ stopped, every producer must get its turn.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from .....clients.errors import Full
@@ -62,7 +62,8 @@ class BlockedProducer:
             if me not in [scoped(0, client) for client in line.waits]
             for _, client in line.order
         ]
-        with suppress(Full):
+        with suppress(Full), ExitStack() as stack:
+            stack.callback(ahead.clear)  # An error's traceback must not keep the nodes' objects.
             await self._queue.put_many(self._process.random.choice(BATCHES), timeout=timeout)
             for line, client, wait in ahead:
                 self._process.reach("producer_in_line")
