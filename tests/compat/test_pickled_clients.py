@@ -41,6 +41,12 @@ def test_a_pickled_queue_keeps_the_settings_that_were_passed(client, name):
     assert copy.get(timeout=30).body == [1]
 
 
+def test_a_pickled_queue_keeps_its_limits(client, name):
+    copy = pickle.loads(pickle.dumps(client.queue(name, group_concurrency=2)))  # noqa: S301
+    copy.put(b"job")
+    assert copy.stats()["settings"]["group_concurrency"] == 2
+
+
 def test_a_pickled_queue_keeps_a_librarys_defaults_as_defaults(client, name):
     client.queue(name, visibility=5).put(b"job")
     queue = client.queue(name, defaults={"visibility": 10, "max_deliveries": 1})
