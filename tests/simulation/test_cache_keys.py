@@ -5,6 +5,7 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 from coterie.clients.core.cache import key_cursor
+from coterie.protocols import features
 from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.messages import KeyList
 from coterie.protocols.mesi.state.machine import CacheMachine
@@ -60,9 +61,14 @@ def let_the_writer_keep_any_value(patch):
     patch.setattr(ExternalBackend, "peek", peek)
 
 
-@pytest.mark.parametrize("break_it", [forget_the_deadline, let_the_writer_keep_any_value])
-def test_the_checker_detects_a_cas_that_removes_the_expiry(break_it, monkeypatch):
+@pytest.mark.parametrize(
+    ("break_it", "external"), [(forget_the_deadline, False), (let_the_writer_keep_any_value, True)]
+)
+def test_the_checker_detects_a_cas_that_removes_the_expiry(break_it, external, monkeypatch):
     break_it(monkeypatch)
     with pytest.raises(Failed, match="has removed the expiry"):
-        for seed in range(1, 100):
-            simulate(seed, OPTIONS)
+        for seed in range(1, 1_000):
+            scenario = Scenario(seed, OPTIONS)
+            can_keep_expiry = scenario.deployment.first_version >= features.KEPT_EXPIRY
+            if scenario.listed_cache and scenario.caches.external == external and can_keep_expiry:
+                simulate(seed, OPTIONS)

@@ -40,8 +40,8 @@ class ScriptedSimulation(Simulation):
         self.clients.start()
         self.until(lambda: not self.membership.unplaced(), "bootstrapped")
 
-    def until(self, condition: Callable[[], bool], what: str) -> None:
-        end = self.scheduler.now + STEP_S
+    def until(self, condition: Callable[[], bool], what: str, limit_s: float = STEP_S) -> None:
+        end = self.scheduler.now + limit_s
         while not condition():
             assert self.scheduler.now < end, (
                 f"{what}: {self.membership.unplaced()}\n{self.trace.recent()[-3000:]}"
@@ -64,7 +64,9 @@ class ScriptedSimulation(Simulation):
 
     def end(self) -> None:
         self.clients.finish()
-        self.until(lambda: not self.unsettled(), "the end")
+        # A queue with a rate limit must first work off what the whole script has put.
+        is_paced = any(limits.per_second for limits in self.scenario.queue_limits.values())
+        self.until(lambda: not self.unsettled(), "the end", STEP_S * (6 if is_paced else 1))
         self.verify()
 
 

@@ -74,7 +74,8 @@ def test_losing_all_published_frames_causes_no_stale_read(
         until(running.progress(), "reads and writes")
         until(running.progress(), "more of them")
     assert running.reads > 200 and running.writes >= 12
-    near.update({f"k{number}": b"1" for number in range(60)})  # at the homes of all partitions
+    near.get_many(f"k{number}" for number in range(60))  # held from the homes of all partitions
+    near.update({f"other{number}": b"1" for number in range(60)})
     near.clear()  # which is published, however few hold something
     assert near.get("k0") is None
     dropped = http_request(own.http[0], "GET", "/metrics").json["dropped"]

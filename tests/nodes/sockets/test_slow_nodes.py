@@ -50,7 +50,9 @@ def test_status_shows_a_paused_node_as_slow_and_a_killed_one_as_silent():
             assert [row[COLUMNS.index("ROLE")] for row in rows(status)][1:] == ["slow", "silent"]
         assert [node["slow"] for node in to_json(status)["nodes"]] == [False, True, False]
         assert "node2 does not answer in time, but accepts connections" in summary(status)
-        assert "member remove node2" not in summary(status)
-        assert "member remove node3" in summary(status)
+        until(lambda: "no quorum" in summary(observer.sample(read=False)), "no leader")
+        status = observer.sample(read=False)
+        assert "node3 does not answer\n  next: start it on its data" in summary(status)
+        assert "member remove" not in summary(status), "that needs a majority"
         cluster.kill(0)
         assert "no node answers in time" in summary(observer.sample(read=False))

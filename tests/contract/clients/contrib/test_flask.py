@@ -4,7 +4,7 @@ import re
 import uuid
 
 import pytest
-from cachelib.serializers import JSONSerializer
+from cachelib.serializers import RedisSerializer
 from flask import Flask, request, session
 from flask_caching import Cache
 
@@ -62,7 +62,7 @@ def test_a_memoized_result_is_kept_until_it_is_deleted(make):
         {"CACHE_MEMCACHED_SERVERS": ["127.0.0.1:1"]},
         {"CACHE_DIR": "pages"},
         {"CACHE_ARGS": [1]},
-        {"CACHE_SERIALIZER": JSONSerializer},
+        {"CACHE_SERIALIZER": RedisSerializer},
         {"CACHE_COTERIE_URI": "coterie://127.0.0.1:1"},
     ],
 )
