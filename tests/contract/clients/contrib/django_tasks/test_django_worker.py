@@ -361,7 +361,7 @@ def test_reload_runs_the_changed_code(project):
     jobs = project.directory / "jobs.py"
     with project.worker("--reload") as worker:
         until(lambda: project.read("runs"), "the first task")
-        jobs.write_text(JOBS.replace("print(value,", "print('new',"))
+        jobs.write_text(jobs.read_text().replace("print(value,", "print('new',"))
         until(lambda: jobs.touch() or project.read("log").count("Running") > 1, "the restart")
         project.run("note.enqueue('old')")
         until(lambda: project.read("runs") == "old\nnew\n", "the second task")
