@@ -164,7 +164,8 @@ class FullSettings(QueueSettings, frozen=True):
         return replace(cls(given=given), **values_of(declaration.defaults) | passed)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Leave out the last two fields while they are unused, because 0.8 cannot load them."""
+        """Pickle without `group_concurrency` and `max_rate` if both have their defaults, so that a
+        worker of 0.8 can load it during a deploy."""
         fields = astuple(self)
         return FullSettings, fields[:-2] if fields[-2:] == (1, "") else fields
 

@@ -127,7 +127,8 @@ class BlockedProducers:
         self._last_ticket = 0
 
     def close(self) -> None:
-        """Stop marking queues, because the term has ended. Its puts may still be resolved."""
+        """Drop the callback to the dispatcher, whose term has ended. `on_resolved` still works, for
+        the puts that are in flight."""
         self._mark_dirty = lambda name: None
 
     def watch(self, queue: Queue, client: ClientId, request: WatchCondition) -> ConditionStatus:
