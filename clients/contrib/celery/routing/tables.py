@@ -9,8 +9,6 @@ from __future__ import annotations
 import functools
 import itertools
 import json
-import random
-import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -18,7 +16,7 @@ from typing import Any
 
 from ....cache.cache import Cache
 from ....codecs import VALUE_BYTES_MAX
-from ....core.policy import RetryPolicy
+from ..._shared.updates import update
 from ..cluster import stored_name
 
 Rows = Mapping[str, Any]
@@ -30,9 +28,6 @@ HAS_SHARDS = ""
 HEAD_BYTES_MAX = VALUE_BYTES_MAX * 15 // 16
 """The rest is for rows that grow."""
 CACHED_MAX = 2_000
-CONFLICT = RetryPolicy(0.01, max_s=0.5, jitter_from_s=0.0)
-JITTER = random.SystemRandom()
-"""It differs between forked processes."""
 
 
 @dataclass
@@ -64,22 +59,15 @@ def read(cache: Cache, key: str) -> Rows:
 
 def edit(cache: Cache, key: str, changes: Callable[[Rows], Rows]) -> Rows:
     """Atomically apply `changes(object)`, in which None removes a field. Return the new object."""
-    conflicts = 0
-    while True:
-        try:
-            raw, version, _ = cache.get_with_meta(key)
-        except KeyError:
-            raw, version = b"", 0
+
+    def change(raw: bytes) -> bytes:
         old = parse(raw)
         new = {name: row for name, row in {**old, **changes(old)}.items() if row is not None}
         if new == old:
-            return new
-        raw = json.dumps(new, sort_keys=True).encode() if new else b""
-        if cache.cas(key, raw, version) is not None:
-            return new
-        # Workers that start together would otherwise all repeat each other's writes.
-        time.sleep(CONFLICT.delay(JITTER, conflicts))
-        conflicts += 1
+            return raw
+        return json.dumps(new, sort_keys=True).encode() if new else b""
+
+    return parse(update(cache, key, change))
 
 
 class Table:
