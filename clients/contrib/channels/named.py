@@ -142,9 +142,7 @@ class NamedChannels:
                 return
             ends[channel] = time.time() + self._group_expiry_s if is_member else 0.0
             ends = {name: end for name, end in ends.items() if end > time.time()}
-            if await self._groups.cas(_key(group), ends, version) is not None:
-                # `cas` takes no ttl. Every writer sets the same one, so their order is free.
-                await self._groups.touch(_key(group), ttl=self._group_expiry_s)
+            if await self._groups.cas(_key(group), ends, version, self._group_expiry_s) is not None:
                 return
 
     async def flush(self) -> None:
