@@ -50,7 +50,7 @@ class Task(BaseTask):  # type: ignore[misc]
         """Return a task with other options. It takes those of Django, and these:
 
         Args:
-            key: At most one task of this function waits for each key.
+            key: At most one task of this function with this key waits for its first run.
             if_exists: If one waits, "keep" enqueues nothing, and "replace" cancels that one.
             group: Groups take turns, and each runs up to `GROUP_CONCURRENCY` tasks at once.
         """
