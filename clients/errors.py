@@ -336,6 +336,7 @@ class CorruptLog(CoterieError):
     """
 
 
+NO_EFFECT_ERRORS = (Unavailable, Busy)
 NO_RESPONSE_ERRORS = (Unavailable, Indeterminate)
 TRANSIENT_ERRORS = (*NO_RESPONSE_ERRORS, Busy)
 """A call that raised one of these may succeed if it is repeated."""

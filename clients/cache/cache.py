@@ -50,7 +50,7 @@ from ..core.cache.plugin import (
     partition_key,
 )
 from ..core.core import Call
-from ..errors import Full, Indeterminate, TooLarge, Unavailable, expect, result_of
+from ..errors import NO_EFFECT_ERRORS, Full, Indeterminate, TooLarge, expect, result_of
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
@@ -417,7 +417,7 @@ class AsyncCache(Named):
         try:
             async for keys in self._pages(prefix):
                 count += await self.delete_many(keys)
-        except Unavailable as error:
+        except NO_EFFECT_ERRORS as error:
             if not count:
                 raise
             text = f"only some keys were deleted, at least {count}; call it again: {error}"

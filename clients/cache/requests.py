@@ -14,7 +14,7 @@ from ..arguments import Duration, quote_name, to_seconds
 from ..core.cache.key_cursor import KeyCursor
 from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..core.core import Call
-from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
+from ..errors import NO_EFFECT_ERRORS, BadName, Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 
@@ -179,8 +179,8 @@ def parts(calls: Sequence[Call], at_once: int) -> Iterator[list[Call]]:
 
 
 def first_failure(results: Iterable[Any]) -> BaseException | None:
-    """Return the error for a batch of writes, if any. `Unavailable` promises that nothing was
-    applied, so a possible partial success turns it into `Indeterminate`."""
+    """Return the error for a batch of writes, if any. `Unavailable` and `Busy` promise that nothing
+    was applied, so a possible partial success turns them into `Indeterminate`."""
     failure: BaseException | None = None
     done = False
     for result in results:
@@ -190,7 +190,7 @@ def first_failure(results: Iterable[Any]) -> BaseException | None:
             failure = result
         elif isinstance(result, Indeterminate):
             done = True
-    if done and isinstance(failure, Unavailable):
+    if done and isinstance(failure, NO_EFFECT_ERRORS):
         return Indeterminate(f"the batch was only partly applied: {failure}")
     return failure
 

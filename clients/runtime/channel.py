@@ -50,7 +50,10 @@ class Channel(Protocol):
         few milliseconds to share a turn. Later calls do not overtake it."""
 
     def submit_all(self, calls: Sequence[Call]) -> None:
-        """Give each call a future and start them in one turn, so that they share frames."""
+        """Give each call a future and start them in one turn, so that they share frames.
+
+        A call that the client refuses ends with `Busy`, and the others go on.
+        """
 
     def submit_soon(self, call: Call) -> None:
         """Start a call that nobody waits for, from any thread. A no-op after close."""

@@ -249,7 +249,11 @@ class Driver:
     def submit_all(self, calls: Sequence[Call]) -> None:
         for call in calls:
             call.future = self.future()
-            self.submit(call)
+            try:
+                self.submit(call)
+            except Busy as error:  # The earlier calls may have their effect.
+                call.result, call.completed = error, True
+                call.future.set_result(error)
 
     def submit_together(self, requests: Sequence[Call]) -> None:
         """Start requests with no early flush between them. One that is refused ends with `Busy`."""

@@ -67,8 +67,9 @@ def test_keys_that_were_not_written_are_named() -> None:
     assert raised.value is failure and "'b', 'c'" in raised.value.__notes__[0]
 
 
-def test_a_partly_applied_batch_is_indeterminate() -> None:
-    silent = errors.Unavailable("no leader")
+@pytest.mark.parametrize("without_effect", [errors.Unavailable, errors.Busy])
+def test_a_partly_applied_batch_is_indeterminate(without_effect) -> None:
+    silent = without_effect("no leader")
     assert first_failure([silent, silent]) is silent
     assert first_failure([1, 2]) is None
     found = first_failure([1, silent])

@@ -163,3 +163,41 @@ def test_bulk_writes_count_by_their_keys_and_values_in_the_core():
     assert [len(part) for part in parts(deletions, AT_ONCE)] == [8, 2]
     large = [Call("mesi", SetMany("c", keys[:2], (bytes(BYTES_AT_ONCE // 8),) * 2, (0, 0)))] * 5
     assert [len(part) for part in parts(large, AT_ONCE)] == [4, 1]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_batch_that_meets_the_clients_limit_midway_is_indeterminate(
+    cluster, other, name, monkeypatch, is_async
+):
+    values = dict.fromkeys(KEYS, b"v")
+
+    async def write():
+        async with coterie.AsyncClient(cluster.endpoints) as client:
+            await client.cache(name).set_many(values)
+
+    monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 4)  # fewer than the partitions
+    with pytest.raises(coterie.Indeterminate, match="partly applied: 4 operations are in flight"):
+        if is_async:
+            asyncio.run(write())
+        else:
+            with coterie.Client(cluster.endpoints) as client:
+                client.cache(name).set_many(values)
+    monkeypatch.undo()
+    assert 0 < len(other.cache(name)) < len(KEYS)
+
+
+@pytest.mark.parametrize(("pages", "error"), [(0, coterie.Busy), (1, coterie.Indeterminate)])
+def test_delete_prefix_is_busy_only_before_its_first_page(client, name, monkeypatch, pages, error):
+    cache, request_all = client.cache(name), cache_api.request_all
+    cache.set_many({f"k{number}": b"v" for number in range(2 * AT_ONCE)})
+    is_admitted = iter([True] * pages)
+
+    async def refusing(channel, calls):
+        if next(is_admitted, False):
+            return await request_all(channel, calls)
+        return [coterie.Busy("overloaded")] * len(calls)
+
+    with monkeypatch.context() as patch, pytest.raises(error, match="overloaded"):
+        patch.setattr(cache_api, "request_all", refusing)
+        cache.delete_prefix("k")
+    assert (len(cache) < 2 * AT_ONCE) == bool(pages)
