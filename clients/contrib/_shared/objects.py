@@ -2,8 +2,7 @@
 
 It is the only module that unpickles, as those frameworks' own backends do. A stored value is
 decimal text for a 64-bit integer, which nodes can increment, and otherwise a pickle. If a key is
-too long for its name to show it, every value is a pickle. The key then follows the pickle, where
-`pickle.loads` ignores it.
+too long for its name to show it, the key follows the pickle, where `pickle.loads` ignores it.
 `large_values.py` splits a long pickle.
 """
 
@@ -27,7 +26,6 @@ from .connection import open_cache
 from .large_values import LargeValues, check_size, is_part
 from .names import key_start, name_prefix, valid_name
 from .patterns import Pattern
-from .updates import update
 
 REPEATS = 3
 """Failovers that one volatile write may meet."""
@@ -58,10 +56,9 @@ def _is_int64(value: object) -> bool:
 
 
 def _encode(key: str, name: str, value: Any) -> bytes:
-    tag = _key_tag(key, name)
-    if _is_int64(value) and not tag:
+    if _is_int64(value):
         return b"%d" % value
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) + tag
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) + _key_tag(key, name)
 
 
 def _key_tag(key: str, name: str) -> bytes:
@@ -228,22 +225,24 @@ class ObjectCache:
         return bool(self._write(self._large.touch, valid_name(key), ttl))
 
     def incr(self, key: str, delta: Any, *, create: bool) -> Any:
-        """Atomically add to a number. An absent key raises KeyError, unless `create` is set."""
-        name = valid_name(key)
-        if _is_int64(delta) and not _key_tag(key, name):
+        """Add to a number. An absent key raises KeyError, unless `create` is set.
+
+        Other numbers than 64-bit integers are read and written again, with their TTL.
+        """
+        if _is_int64(delta):
             try:
-                return self._write(self._cache.incr, name, delta, create=create)
+                return self._write(self._cache.incr, valid_name(key), delta, create=create)
             except CoterieError as error:
                 if type(error) is not CoterieError:  # the base class: not a 64-bit integer
                     raise
-
-        def add(stored: bytes) -> bytes:
-            data = self._large.join(name, stored)
-            if not data and not create:
-                raise KeyError(key)
-            return _encode(key, name, (_decode(data) if data else 0) + delta)
-
-        return _decode(self._write(update, self._cache, name, add))
+        try:
+            value, ttl = self._with_ttl(key)
+        except KeyError:
+            if not create:
+                raise
+            value, ttl = 0, None
+        self.set(key, total := value + delta, ttl)
+        return total
 
     def rename(self, key: str, new_key: str) -> None:
         """Move a value and its TTL, not atomically. Raises KeyError if the key is absent."""
@@ -275,10 +274,7 @@ class ObjectCache:
         return sum(self._call(self._large.delete_many, list(page)) for page in pages)
 
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
-        """Yield pages of the matching keys by name.
-
-        A key is None if only its start is known, as for an integer that release 0.8 has stored.
-        """
+        """Yield pages of the matching keys by name. A key is None if only its start is known."""
         names = self._cache.keys(name_prefix(pattern.prefix))
         while page := self._call(list, islice(names, AT_ONCE)):
             found: dict[str, str | None] = {}

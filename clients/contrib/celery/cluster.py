@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ....protocols.checking import is_valid_name
@@ -105,3 +105,16 @@ class Cluster:
 
 cluster_at = PerUrl(Cluster)
 """Keeps each for the life of the process, because its outbox orders the messages."""
+
+
+def update(cache: Cache, key: str, change: Callable[[bytes], bytes]) -> bytes:
+    """Atomically replace a value with `change(value)` and return it. A missing value is empty."""
+    while True:
+        try:
+            old, version, _ = cache.get_with_meta(key)
+        except KeyError:
+            if not (new := change(b"")) or cache.add(key, new):
+                return new
+        else:
+            if (new := change(old)) == old or cache.cas(key, new, version) is not None:
+                return new

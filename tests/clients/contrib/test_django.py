@@ -32,13 +32,3 @@ def test_a_released_backend_reads_the_value_of_a_long_key(backend):
     cache = backend(NAME="long")
     cache.set("x" * 999, [1])
     assert pickle.loads(cache.client.cache("long")[valid_name(":1:" + "x" * 999)]) == [1]  # noqa: S301
-
-
-@pytest.mark.filterwarnings("ignore:Cache key")
-def test_the_released_form_of_a_long_keys_integer_still_counts(backend):
-    cache, counted, deleted = backend(NAME="integers"), "c" * 999, "d" * 999
-    cache.set_many({counted: 0, deleted: 0})
-    for key in counted, deleted:
-        cache.client.cache("integers")[valid_name(f":1:{key}")] = b"41"
-    assert cache.get(counted) == 41 and cache.incr(counted) == 42
-    assert cache.delete_pattern("dd*") == 1 and cache.keys("*") == [counted]

@@ -14,8 +14,7 @@ from ....cache.cache import Cache
 from ....cache.requests import TTL_MAX_S, Entry
 from ....errors import TRANSIENT_ERRORS
 from ..._shared.large_values import LargeValues
-from ..._shared.updates import update
-from ..cluster import stored_name
+from ..cluster import stored_name, update
 from ..retries import Retries
 
 CHUNK_BYTES = VALUE_BYTES_MAX

@@ -9,6 +9,8 @@ from __future__ import annotations
 import functools
 import itertools
 import json
+import random
+import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -16,7 +18,7 @@ from typing import Any
 
 from ....cache.cache import Cache
 from ....codecs import VALUE_BYTES_MAX
-from ..._shared.updates import update
+from ....core.policy import RetryPolicy
 from ..cluster import stored_name
 
 Rows = Mapping[str, Any]
@@ -28,6 +30,9 @@ HAS_SHARDS = ""
 HEAD_BYTES_MAX = VALUE_BYTES_MAX * 15 // 16
 """The rest is for rows that grow."""
 CACHED_MAX = 2_000
+CONFLICT = RetryPolicy(0.01, max_s=0.5, jitter_from_s=0.0)
+JITTER = random.SystemRandom()
+"""It differs between forked processes."""
 
 
 @dataclass
@@ -59,15 +64,22 @@ def read(cache: Cache, key: str) -> Rows:
 
 def edit(cache: Cache, key: str, changes: Callable[[Rows], Rows]) -> Rows:
     """Atomically apply `changes(object)`, in which None removes a field. Return the new object."""
-
-    def change(raw: bytes) -> bytes:
+    conflicts = 0
+    while True:
+        try:
+            raw, version, _ = cache.get_with_meta(key)
+        except KeyError:
+            raw, version = b"", 0
         old = parse(raw)
         new = {name: row for name, row in {**old, **changes(old)}.items() if row is not None}
         if new == old:
-            return raw
-        return json.dumps(new, sort_keys=True).encode() if new else b""
-
-    return parse(update(cache, key, change))
+            return new
+        raw = json.dumps(new, sort_keys=True).encode() if new else b""
+        if cache.cas(key, raw, version) is not None:
+            return new
+        # Workers that start together would otherwise all repeat each other's writes.
+        time.sleep(CONFLICT.delay(JITTER, conflicts))
+        conflicts += 1
 
 
 class Table:

@@ -19,10 +19,9 @@ from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from coterie import Indeterminate, Unavailable
-from coterie.clients.contrib._shared.updates import update
 from coterie.clients.contrib.celery import retries
 from coterie.clients.contrib.celery.backend import Backend
-from coterie.clients.contrib.celery.cluster import cluster_at
+from coterie.clients.contrib.celery.cluster import cluster_at, update
 from coterie.clients.contrib.celery.results import chords, store
 
 from support.processes import until
