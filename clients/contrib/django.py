@@ -248,7 +248,12 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     @_none_in_outage
     def keys(self, search: str, version: int | None = None) -> list[str]:
-        """Return the keys that match a Redis glob pattern."""
+        """Return the keys that match a Redis glob pattern.
+
+        An integer is stored without its key, so that nodes can increment it. If that key is long,
+        only its start is known, which can be as few as 30 characters outside ASCII. `keys` then
+        omits it. `delete_pattern` finds it only if that start matches a pattern that ends in `*`.
+        """
         return list(self._keys(search, version))
 
     def iter_keys(
