@@ -74,7 +74,8 @@ class Unavailable(CoterieError, ConnectionError):
 
 
 class Indeterminate(CoterieError):
-    """The cluster did not respond in time. The call may have had its effect.
+    """The cluster did not respond in time, or a batch failed midway. The call may have had its
+    effect, or a part of it.
 
     Repeat it only if that is harmless, as for a `put` with a `dedup_id`.
 

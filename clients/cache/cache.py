@@ -50,7 +50,8 @@ from ..core.cache.plugin import (
     partition_key,
 )
 from ..core.core import Call
-from ..errors import NO_EFFECT_ERRORS, Full, Indeterminate, TooLarge, expect, result_of
+from ..errors import Full, Indeterminate, TooLarge, expect, result_of
+from ..progress import Progress
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
@@ -413,16 +414,10 @@ class AsyncCache(Named):
 
         Not atomic: a key that is written meanwhile may remain. After an error, call it again.
         """
-        count = 0
-        try:
+        with Progress("keys") as done:
             async for keys in self._pages(prefix):
-                count += await self.delete_many(keys)
-        except NO_EFFECT_ERRORS as error:
-            if not count:
-                raise
-            text = f"only some keys were deleted, at least {count}; call it again: {error}"
-            raise Indeterminate(text) from error
-        return count
+                done.count += await self.delete_many(keys)
+        return done.count
 
     def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
         """Iterate over all keys, or those that start with `prefix`, fetching a page at a time.

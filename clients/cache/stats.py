@@ -11,7 +11,7 @@ from ...protocols.mesi.cacher import Cacher
 from ...protocols.plugin import Query
 from ..core.cache.plugin import CacheClientPlugin
 from ..core.cache.reads import ReadRequest
-from ..errors import CoterieError, expect
+from ..errors import Busy, CoterieError, expect
 from ..runtime.driver import Driver
 from .requests import broadcast, partitions, request_all
 
@@ -22,7 +22,11 @@ async def query_nodes(driver: Driver, query: Query) -> list[Any]:
     core = driver.core
     assert core is not None
     calls = [ReadRequest(operation=query, node=node) for node in core.nodes.distinct()]
-    return [r for r in await request_all(driver, calls) if not isinstance(r, CoterieError)]
+    results = await request_all(driver, calls)
+    for call in calls:
+        if isinstance(call.result, Busy):  # The client has refused it, and not the node.
+            raise call.result
+    return [result for result in results if not isinstance(result, CoterieError)]
 
 
 async def cluster_stats(driver: Driver, cache: str) -> dict[str, Any]:

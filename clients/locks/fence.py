@@ -14,6 +14,7 @@ from ...protocols.coordination.messages import (
 from ..arguments import WrongType, check_flag, check_integer, check_name
 from ..core.records import Call
 from ..errors import StaleToken, expect
+from ..progress import Progress
 from ..runtime.channel import Channel
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
@@ -91,12 +92,14 @@ class AsyncClusterFence(Named):
         lower tokens, so take all their tokens from one rising source, such as coterie's locks.
         """
         operation = (DeleteFences if check_flag("prefix", prefix) else DeleteFence)(self.name)
-        count, more = 0, True
-        while more:
-            response = await self._channel.request(Call("coordination", operation))
-            deleted = expect(response, FencesDeleted)
-            count, more = count + deleted.count, deleted.more
-        return count
+        more = True
+        with Progress("fences") as done:
+            while more:
+                response = await self._channel.request(Call("coordination", operation))
+                deleted = expect(response, FencesDeleted)
+                done.count += deleted.count
+                more = deleted.more
+        return done.count
 
 
 class ClusterFence:

@@ -77,6 +77,7 @@ from ..core.queues.records import (
     is_missing,
 )
 from ..errors import Full, Timeout, TooLarge, expect, result_of, unexpected
+from ..progress import Progress
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
@@ -535,11 +536,11 @@ class AsyncQueue(Named):
         return await self._edit(RescheduleMessages(self.name, (), key, delay_us), numbers)
 
     async def _edit(self, operation: CancelMessages | RescheduleMessages, ids: list[int]) -> int:
-        count = 0
-        for start in range(0, 1 if operation.key else len(ids), CHANGED_MAX):
-            some = replace(operation, ids=tuple(ids[start : start + CHANGED_MAX]))
-            count += (await self._request(some, Counted, NOTHING)).count
-        return count
+        with Progress("messages") as done:
+            for start in range(0, 1 if operation.key else len(ids), CHANGED_MAX):
+                some = replace(operation, ids=tuple(ids[start : start + CHANGED_MAX]))
+                done.count += (await self._request(some, Counted, NOTHING)).count
+        return done.count
 
     async def schedule(
         self,
@@ -639,11 +640,13 @@ class AsyncQueue(Named):
         With `dead`, delete only the dead letters.
         """
         dead = check_flag("dead", dead)
-        count, more = 0, True
-        while more:
-            counted = await self._request(Purge(self.name, dead), Counted, NOTHING)
-            count, more = count + counted.count, counted.more
-        return count
+        more = True
+        with Progress("messages") as done:
+            while more:
+                counted = await self._request(Purge(self.name, dead), Counted, NOTHING)
+                done.count += counted.count
+                more = counted.more
+        return done.count
 
     async def redrive(self, ids: list[str] | None = None, *, cause: str | None = None) -> int:
         """Requeue the dead letters with these ids, or with this `cause`, or else all of them, and
@@ -662,30 +665,32 @@ class AsyncQueue(Named):
 
     async def _redrive_oldest(self, left: float) -> int:
         """Stop once `left` are requeued, which ignores those that die meanwhile."""
-        count, more, last = 0, True, 0
-        while more and count < left:
-            counted = await self._request(Redrive(self.name, above=last), Counted, NOTHING)
-            count, more, last = count + counted.count, counted.more, counted.last
-        return count
+        more, last = True, 0
+        with Progress("dead letters") as done:
+            while more and done.count < left:
+                counted = await self._request(Redrive(self.name, above=last), Counted, NOTHING)
+                done.count += counted.count
+                more, last = counted.more, counted.last
+        return done.count
 
     async def _resolve_by_cause(self, cause: str, discard: bool) -> int:
         """Pass over the dead letters once, so that one that dies again is not taken twice."""
         step = ResolveByCause(self.name, (cause,), discard=discard)
-        count = 0
-        while True:
-            counted: Counted = await self._request(step, Counted, NOTHING)
-            count += counted.count
-            if not counted.more:
-                return count
-            step = replace(step, above=counted.last)
+        with Progress("dead letters") as done:
+            while True:
+                counted: Counted = await self._request(step, Counted, NOTHING)
+                done.count += counted.count
+                if not counted.more:
+                    return done.count
+                step = replace(step, above=counted.last)
 
     async def _apply_to_ids(self, operation: type[Redrive | Discard], ids: list[int]) -> int:
-        count = 0
-        for start in range(0, len(ids), REDRIVE_MAX):
-            some = tuple(ids[start : start + REDRIVE_MAX])
-            counted = await self._request(operation(self.name, some), Counted, NOTHING)
-            count += counted.count
-        return count
+        with Progress("dead letters") as done:
+            for start in range(0, len(ids), REDRIVE_MAX):
+                some = tuple(ids[start : start + REDRIVE_MAX])
+                counted = await self._request(operation(self.name, some), Counted, NOTHING)
+                done.count += counted.count
+        return done.count
 
     async def ack_many(self, messages: Iterable[BaseMessage]) -> None:
         """Acknowledge several messages in one request.

@@ -22,6 +22,7 @@ from ...cache.cache import ABSENT, KEYS_AT_ONCE
 from ...cache.default_size import Size
 from ...cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
 from ...errors import CoterieError, Full, Indeterminate, TooLarge
+from ...progress import Progress
 from .connection import open_cache
 from .large_values import LargeValues, check_size, is_part
 from .names import key_start, name_prefix, valid_name
@@ -208,12 +209,19 @@ class ObjectCache:
             name: data for name, data in encoded.items() if len(data) <= self._large.part_bytes
         }
         singly = [key for name, key in names.items() if name not in small]
-        try:
-            for batch in _batches(small, lambda name: len(small[name])):
-                self._call(self._large.set_many, {name: small[name] for name in batch}, ttl)
-        except self._no_room:
-            singly = list(values)
-        return [key for key in singly if not self.set(key, values[key], ttl)]
+        refused = []
+        with Progress("keys") as done:
+            try:
+                for batch in _batches(small, lambda name: len(small[name])):
+                    self._call(self._large.set_many, {name: small[name] for name in batch}, ttl)
+                    done.count += len(batch)
+            except self._no_room:
+                singly = list(values)
+            for number, key in enumerate(singly, 1):
+                if not self.set(key, values[key], ttl):
+                    refused.append(key)
+                done.count = max(done.count, number)  # It may have been in a batch too.
+        return refused
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Return False if the key is absent or, as Redis does, if it had no expiry to remove."""
@@ -248,7 +256,8 @@ class ObjectCache:
         """Move a value and its TTL, not atomically. Raises KeyError if the key is absent."""
         self.set(new_key, *self._with_ttl(key))
         if new_key != key:
-            self.delete(key)
+            with Progress("keys", count=1):
+                self.delete(key)
 
     def _with_ttl(self, key: str) -> tuple[Any, float | None]:
         if (value := self.get(key, ABSENT)) is ABSENT:
@@ -259,8 +268,13 @@ class ObjectCache:
         return self._call(self._large.delete, valid_name(key))
 
     def delete_many(self, keys: Iterable[str]) -> int:
-        batches = _batches(map(valid_name, keys))
-        return sum(self._call(self._large.delete_many, batch) for batch in batches)
+        return self._delete_all(_batches(map(valid_name, keys)))
+
+    def _delete_all(self, batches: Iterable[list[str]]) -> int:
+        with Progress("keys") as done:
+            for names in batches:
+                done.count += self._call(self._large.delete_many, names)
+        return done.count
 
     def clear(self) -> None:
         self._call(self._cache.clear)
@@ -270,8 +284,7 @@ class ObjectCache:
             yield from (key for key in page.values() if key is not None)
 
     def delete_matching(self, pattern: str) -> int:
-        pages = self._matches(Pattern(pattern))
-        return sum(self._call(self._large.delete_many, list(page)) for page in pages)
+        return self._delete_all(map(list, self._matches(Pattern(pattern))))
 
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
         """Yield pages of the matching keys by name. A key is None if only its start is known."""

@@ -5,6 +5,9 @@ import uuid
 
 import pytest
 
+import coterie
+from coterie.clients.contrib._shared import objects
+from coterie.clients.contrib._shared.large_values import LargeValues
 from coterie.clients.contrib._shared.names import valid_name
 from coterie.clients.contrib.django import CoterieCache
 
@@ -32,3 +35,36 @@ def test_a_released_backend_reads_the_value_of_a_long_key(backend):
     cache = backend(NAME="long")
     cache.set("x" * 999, [1])
     assert pickle.loads(cache.client.cache("long")[valid_name(":1:" + "x" * 999)]) == [1]  # noqa: S301
+
+
+MANY = [f"k{number}" for number in range(20)]
+LARGE = bytes(2 << 20)
+
+
+@pytest.mark.parametrize(
+    ("call", "refused", "earlier"),
+    [
+        (lambda cache: cache.set_many(dict.fromkeys(MANY, "new")), "set_many", 1),
+        (lambda cache: cache.set_many({"k0": "new", "k1": LARGE}), "store", 0),
+        (lambda cache: cache.set_many({"k0": LARGE, "k1": LARGE}), "store", 1),
+        (lambda cache: cache.delete_many(MANY), "delete_many", 1),
+        (lambda cache: cache.delete_pattern("k*"), "delete_many", 1),
+        (lambda cache: cache.incr_version("k0"), "delete", 0),
+    ],
+    ids=["set_many", "small and large", "two large", "delete_many", "pattern", "incr_version"],
+)
+def test_a_call_that_fails_midway_is_indeterminate(backend, monkeypatch, call, refused, earlier):
+    cache = backend()
+    cache.set_many(dict.fromkeys(MANY, "old"))
+    method, is_admitted = getattr(LargeValues, refused), iter([True] * earlier)
+
+    def refusing(*arguments):
+        if not next(is_admitted, False):
+            raise coterie.Unavailable("no leader")
+        return method(*arguments)
+
+    for limit in "KEYS_AT_ONCE", "AT_ONCE":
+        monkeypatch.setattr(objects, limit, len(MANY) // 2)
+    monkeypatch.setattr(LargeValues, refused, refusing)
+    with pytest.raises(coterie.Indeterminate, match=r"only some keys.*no leader"):
+        call(cache)

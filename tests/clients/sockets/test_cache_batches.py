@@ -186,6 +186,14 @@ def test_a_batch_that_meets_the_clients_limit_midway_is_indeterminate(
     assert 0 < len(other.cache(name)) < len(KEYS)
 
 
+def test_stats_omit_no_node_for_the_clients_own_limit(client, name, monkeypatch):
+    cache = client.cache(name)
+    assert len(cache.stats()["nodes"]) == 3
+    monkeypatch.setattr("coterie.clients.core.cache.reads.READS_MAX", 1)
+    with pytest.raises(coterie.Busy, match="reads are in flight"):
+        cache.stats()
+
+
 @pytest.mark.parametrize(("pages", "error"), [(0, coterie.Busy), (1, coterie.Indeterminate)])
 def test_delete_prefix_is_busy_only_before_its_first_page(client, name, monkeypatch, pages, error):
     cache, request_all = client.cache(name), cache_api.request_all
