@@ -9,6 +9,7 @@ at once. A new connection to the endpoint itself always replaces a relay.
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -265,12 +266,14 @@ class NodeLink:
 
     def _dial(self, address: str, node: str) -> Connector:
         """Once a connector is `direct`, it names no node and keeps its address."""
-        connector: Connector | None = None
+        # The connector holds these functions, so a strong reference would make a cycle.
+        dialed: weakref.ref[Connector] | None = None
 
         def is_named() -> bool:
-            return bool(node) and (connector is None or connector is not self.direct)
+            return bool(node) and (dialed is None or dialed() is not self.direct)
 
         def on_attempt(_address: str, connected: bool) -> None:
+            connector = dialed() if dialed else None
             assert connector is not None
             self._on_attempt(connector, connected, is_named())
 
@@ -282,6 +285,7 @@ class NodeLink:
             on_attempt=on_attempt,
             next_endpoint=lambda: self._next_address() if is_named() else None,
         )
+        dialed = weakref.ref(connector)
         return connector
 
     def _on_attempt(self, connector: Connector, connected: bool, is_named: bool) -> None:

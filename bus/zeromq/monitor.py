@@ -218,3 +218,7 @@ class Monitor:
         self.listening = None
         close_events(self.raw, self._pair)
         self.raw.close(linger_ms)
+        # These refer to the socket's owner, which would otherwise stay in a cycle.
+        self._on_stuck = lambda: None
+        self._on_connected = lambda _: None
+        self.on_handshake_failed = lambda _: None

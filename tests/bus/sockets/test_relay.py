@@ -20,6 +20,7 @@ from coterie.bus.zeromq import options
 from coterie.clients.config import key_files
 from coterie.protocols.raft.joining.member_keys import Trusted
 
+from support.cycles import no_cycles
 from support.ports import find_free
 from support.processes import eventually
 from support.slow_links import Relays
@@ -302,6 +303,20 @@ async def test_a_candidate_that_hangs_is_followed_by_two_of_which_one_stays(rig)
     candidates = list(link._candidates)
     await eventually(lambda: client.relay_of, "a relay")
     assert [one.socket.raw.closed for one in candidates] == [True, False]
+
+
+@with_rig
+async def test_closed_candidates_and_express_connections_leave_no_cycles(rig):
+    rig.entries = [rig.dead_backend(), *rig.entries]
+    with no_cycles("coterie"):
+        client = rig.client()
+        link = client._links[rig.hidden]
+        await eventually(lambda: link._candidates, "a candidate that hangs")
+        link._attempt(is_first=False)  # replaces it
+        await eventually(lambda: client.relay_of, "a relay")
+        client.send_express(rig.hidden, b"express")
+        await rig.far.request()
+        client.express.close(rig.hidden)
 
 
 @with_rig
