@@ -14,10 +14,13 @@ Both answers take longer as the heap grows. Between them, the meter follows the 
 from __future__ import annotations
 
 import sys
+import sysconfig
 from collections.abc import Callable
 from typing import NamedTuple
 
 from ..system import heap_bytes, mapped_bytes, monotonic_s, resident_bytes
+
+IS_FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 
 SAMPLE_S = 0.2
 CPU_SHARE = 0.005
@@ -39,7 +42,10 @@ class Sample(NamedTuple):
 
 def take_sample() -> Sample:
     taken, free = heap_bytes()
-    return Sample(resident_bytes(), taken, mapped_bytes() - taken - free, sys.getallocatedblocks())
+    resident = resident_bytes()
+    # Without the GIL, Python maps a gigabyte in advance, so only the resident size shows growth.
+    arenas = resident - taken if IS_FREE_THREADED else mapped_bytes() - taken - free
+    return Sample(resident, taken, arenas, sys.getallocatedblocks())
 
 
 class Meter:
