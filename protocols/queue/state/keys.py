@@ -17,8 +17,9 @@ from .packed.pairs import SortedPairs
 from .records import STEP, text_memory
 from .usage import Usage
 
-KEY_BYTES, INDEX_BYTES = 190, 18
-"""Measured memory of a key that is not packed, besides its text; and of its entry in the index."""
+KEY_BYTES, INDEX_BYTES = 212, 18
+"""Measured memory of a key that is not packed, besides its text; and of its entry in the index.
+The first is from a free-threaded Python, whose objects are larger."""
 
 NEWEST = 16
 """How many of a key's messages a search returns. A put adds one only if none of them waits for its
