@@ -117,6 +117,8 @@ class Router(Backend):
         count = max(1, min(query.count, READS_MAX))
         stored = islice(filter(request.readable, self._machine.names.after(query.after)), count)
         later = sorted([name for name in self._machine.settings if name > query.after])
+        if self.remote:  # A home does not know the size of a cache in an external store.
+            later = [name for name in later if self._machine.is_volatile(name)]
         configured = islice(filter(request.readable, later), count)
         names = sorted(dict.fromkeys([*stored, *configured]))[:count]
         return CacheList(tuple(map(self._usage, names)))

@@ -95,6 +95,16 @@ def test_djangos_default_cache_has_no_size_in_redis(stored: coterie.LocalCluster
         assert len(client.cache("django-default", durable=True)) == 1
 
 
+def test_no_cache_in_redis_is_listed_as_empty(clients: list[coterie.Client]) -> None:
+    client = clients[0]
+    client.cache("listing-a")["k"] = b"v"
+    client.cache("listing-b", durable=True)["k"] = b"v"
+    client.cache("listing-c", durable=False, max_bytes=1 << 20)["k"] = b"v"
+    first_page = client.caches(after="listing-", limit=1)
+    assert [(info.name, info.keys) for info in first_page] == [("listing-c", 1)]
+    assert not any(info.durable for info in client.caches())
+
+
 def test_a_home_that_slept_is_fenced(redis: RedisServer) -> None:
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(new_cluster(3, store=redis.url))
