@@ -241,6 +241,16 @@ def test_a_label_that_cannot_be_read_fails_the_send(broker, queue, labels):
     assert queue.peek() == []
 
 
+@pytest.mark.parametrize("delay", ["400d", timedelta(days=366, seconds=1), float("inf")])
+def test_a_delay_that_the_queue_would_shorten_fails_the_send(broker, queue, delay):
+    task = broker.register_task(lambda: None, "task")
+    with pytest.raises(SendTaskError) as raised:
+        send(broker, task, delay=delay)
+    assert "at most 366 days" in str(raised.value.__cause__)
+    send(broker, task, delay="366d")
+    assert queue.stats()["delayed"] == 1
+
+
 def test_a_priority_may_be_any_number(broker, queue):
     for priority in (None, 1.0, float("inf")):
         send(broker, broker.register_task(lambda: None, "task"), priority=priority)
