@@ -103,6 +103,7 @@ spec:
             - {name: COTERIE_KEYS, value: /etc/coterie/node.key}
             - {name: COTERIE_DATA, value: /data/node}
             - {name: COTERIE_HTTP_PORT, value: "8001"}
+            - {name: COTERIE_HTTP_HOSTS, value: coterie.$(NAMESPACE).svc}
             - {name: COTERIE_HTTP_TLS_CERT, value: /etc/coterie-tls/tls.crt}
             - {name: COTERIE_HTTP_TLS_KEY, value: /etc/coterie-tls/tls.key}
             # These keep the container well within its memory. Backlogs go to the volume.

@@ -72,6 +72,12 @@ def test_queues_and_caches_are_bounded_well_below_the_memory_limit():
 
 
 @pytest.mark.slow
+def test_a_pod_answers_at_the_name_of_the_service(kubernetes):
+    assert kubernetes.status("coterie-0", "https", "/", Host="coterie.default.svc:8001") == 200
+    assert kubernetes.status("coterie-0", "https", "/", Host="coterie.other.svc:8001") == 403
+
+
+@pytest.mark.slow
 def test_pods_restart_at_new_addresses(kubernetes):
     kubernetes.run(f"{COTERIE} queue put jobs kept")
     for pod in reversed(kubernetes.wanted):

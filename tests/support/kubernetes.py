@@ -100,15 +100,19 @@ class Kubernetes:
         """Like the kubelet, it uses the pod's address and does not verify the certificate."""
         request = self.container[probe]["httpGet"]
         assert request["scheme"] == "HTTPS"
+        return self.status(pod, request["port"], request["path"]) == 200
+
+    def status(self, pod, port, path, **headers):
+        """The status of a GET over HTTPS, or None if the pod does not respond."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        address = self.addresses[pod], self.port(request["port"])
+        address = self.addresses[pod], self.port(port)
         connection = http.client.HTTPSConnection(*address, context=context, timeout=5)
         try:
-            connection.request("GET", request["path"])
-            return connection.getresponse().status == 200
+            connection.request("GET", path, headers=headers)
+            return connection.getresponse().status
         except OSError:
-            return False
+            return None
         finally:
             connection.close()
 
