@@ -300,7 +300,7 @@ class PermissionDenied(CoterieError, PermissionError):
 class Busy(CoterieError):
     """The client or a node is at a limit. The call had no effect.
 
-    Slow down, and repeat it.
+    Slow down and repeat it, or make room if the text names a limit.
 
     ```python
     try:

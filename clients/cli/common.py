@@ -143,7 +143,8 @@ def endpoints_option(command: F, expose_value: bool = False) -> F:
         callback=_parse_endpoints,
         expose_value=expose_value,
         help="Nodes to contact, as HOST:PORT,… "
-        f"[default: {DEFAULT_ENDPOINT}, and the other nodes of a `coterie up` there]. "
+        f"[default: those in the key file, or else {DEFAULT_ENDPOINT} "
+        "and the other nodes of a `coterie up` there]. "
         "One is enough. Also COTERIE_ENDPOINTS.",
     )(command)
 

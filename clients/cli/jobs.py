@@ -130,7 +130,7 @@ def _echo_count(count: int, ids: tuple[str, ...], causes: str) -> None:
 @click.argument("body")
 @click.option("--cron", metavar="TIMES", help="When it runs, such as '30 2 * * *'.")
 @click.option("--every", type=Seconds(), metavar="S", help="In place of --cron, every S seconds.")
-@click.option("--timezone", metavar="ZONE", help="The time zone of --cron. [default: UTC]")
+@click.option("--timezone", metavar="ZONE", help="The time zone of --cron [default: UTC].")
 @message_options
 @json_option("Print a JSON object.")
 def schedule(name: str, schedule: str, body: str, as_json: bool, **options: Any) -> None:

@@ -47,7 +47,8 @@ def reference() -> str:
         (
             table(("Limit", "Counts", "Size", "To make room"), rows),
             f"From {100 * catalog.WARNING_SHARE:g} % of a limit, `coterie status`, the dashboard"
-            " and the alert `CoterieLimitNear` warn, and name its largest user.",
+            " and the alert `CoterieLimitNear` warn."
+            " Except for `memory`, they name its largest user.",
             f"Each limit has a *reserve* of up to 1/{catalog.RESERVE_DIVISOR} of its size for small"
             " users, so a program that fills a limit cannot lock out the others."
             " A queue or cache is small if it takes less than"

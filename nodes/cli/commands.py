@@ -77,7 +77,11 @@ def configure(
 @click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes [3, or as saved].")
 @data_option
 @port_option
-@click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of node1 [8001].")
+@click.option(
+    "--http-port",
+    type=click.IntRange(1, 65000),
+    help="HTTP port of node1 [--port + 1000, or as saved].",
+)
 @click.option("--store", help="embedded, redis://…, or env to use COTERIE_STORE [embedded].")
 @click.option("--durability", help=SETTINGS["durability"].help)
 @click.option("--partitions", help=f"Partitions of a new cluster [{PARTITIONS}, or as saved].")

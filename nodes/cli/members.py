@@ -405,7 +405,10 @@ def leader() -> None:
 @endpoints_option
 @json_option
 def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
-    """Make NODE the leader of GROUP (default 0, which holds the locks)."""
+    """Make NODE the leader of GROUP (default 0, which holds the locks).
+
+    A partition returns to its preferred leader once that node has been healthy for 30 s.
+    """
     *groups, name = where
     if len(groups) > 1 or not all(group.isascii() and group.isdigit() for group in groups):
         raise WrongUsage("give a group's number and a node's name, as in: 0 node2")

@@ -102,7 +102,8 @@ MEMORY = Limit(
 )  # fmt: skip
 QUEUE_MEMORY = Limit(
     "queue_memory_bytes", "queues", "queue", "queue",
-    "consume or purge the largest queue, or raise --queue-memory-bytes", "memory",
+    "consume or purge the largest queue, or add memory and raise --queue-memory-bytes if it is set",
+    "memory",
 )  # fmt: skip
 QUEUE_DISK = Limit(
     "queue_disk_bytes", "queues", "queue", "queue",

@@ -42,6 +42,6 @@ class ReplacementDetector:
         if self.certain:
             return (
                 f"{found}: ours was replaced or restored. Locks and leases are lost, and fencing "
-                "tokens may repeat; further calls use the new cluster"
+                "tokens may repeat unless it was restored; further calls use the new cluster"
             )
         return f"{found}, and ours is silent; if it was replaced or restored, create a new client"
