@@ -64,7 +64,7 @@ class Meter:
         self._clock = clock
         self._first = self._fullest = sample()
         self._sample_at = 0.0
-        self._counted = self._uncounted = self._least_resident = 0
+        self._counted = self._uncounted = self._least_resident = self._most_counted = 0
 
     def uncounted(self, counted: int, resident_max: int) -> int:
         """The bytes in use apart from the `counted` ones, which the caller follows by itself.
@@ -75,6 +75,8 @@ class Meter:
         if (began := self._clock()) >= self._sample_at:
             sample = self._sample()
             self._sample_at = began + max(SAMPLE_S, (self._clock() - began) / CPU_SHARE)
+            if IS_FREE_THREADED:
+                sample = self._with_counted_in_heap(sample, counted)
             self._counted = counted
             self._uncounted = self._in_use(sample) - counted
             self._least_resident = sample.resident
@@ -84,6 +86,15 @@ class Meter:
         self._least_resident = min(self._least_resident, resident)
         counted_growth = max(0, counted - self._counted)
         return self._uncounted + max(0, resident - self._least_resident - counted_growth)
+
+    def _with_counted_in_heap(self, sample: Sample, counted: int) -> Sample:
+        """Move the counted bytes out of the arenas, which hold large values too without the GIL.
+
+        Deleting a few large values would hardly change the number of objects, and so free nothing.
+        """
+        self._most_counted = max(self._most_counted, counted)
+        arenas = max(self._first.arenas, sample.arenas - self._most_counted)
+        return sample._replace(heap=sample.heap + counted, arenas=arenas)
 
     def _in_use(self, now: Sample) -> int:
         first = self._first

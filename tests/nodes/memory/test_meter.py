@@ -38,6 +38,32 @@ def test_deleted_values_stay_resident_but_are_not_in_use(size):
     assert 4 < tenth - idle < 10
 
 
+COUNTED_PROGRAM = """
+import itertools
+from coterie.nodes.memory.meter import Meter
+
+meter = Meter(clock=itertools.count(step=1e-9).__next__)
+
+def show():
+    meter._sample_at = 0
+    print(meter.uncounted(sum(map(len, values)), 1 << 50) >> 20)
+
+small, values = [(n, str(n)) for n in range(70_000)], []
+show()
+values = [b"x" * 20_000 + b"%d" % n for n in range(5_000)]
+show()
+values = values[::4]
+show()
+"""
+
+
+def test_few_large_values_that_were_counted_leave_nothing_uncounted():
+    output = subprocess.check_output([sys.executable, "-c", COUNTED_PROGRAM], text=True)
+    before, full, quarter = map(int, output.split())
+    assert abs(full - before) < 10
+    assert abs(quarter - before) < 10
+
+
 class Process:
     """Its first sample has 50 MiB."""
 
