@@ -11,7 +11,7 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddlew
 
 from ...errors import CoterieError
 from .._shared.site import Site
-from .._shared.workers.jobs import Put, describe
+from .._shared.workers.jobs import DELAY_MAX_S, Put, describe
 from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
@@ -81,6 +81,8 @@ class CoterieBroker(AsyncBroker):
         is_explicit = is_retry or DELAY_IS_GIVEN in message.labels
         if delay_s and not is_explicit and delay_s == self._back_off_of(message.task_name):
             delay_s = 0.0
+        if delay_s > DELAY_MAX_S and not is_retry:  # A refused retry would lose its task.
+            raise ValueError("the label delay must be at most 366 days; use a schedule instead")
         return Put.of(message.message, delay_s, priority_of(message.labels))
 
     def _back_off_of(self, task_name: str) -> float:

@@ -10,17 +10,13 @@ from datetime import timedelta
 from pydantic import TypeAdapter
 
 from ...arguments import to_seconds
-from .._shared.workers.jobs import DELAY_MAX_S
 
 _TIMEDELTA = TypeAdapter(timedelta)
 
 
 def delay_of(labels: Mapping[str, object]) -> float:
     """Return the delay in seconds. Raises ValueError."""
-    delay_s = _read(labels, "delay", "seconds, a timedelta or a string such as '5m'", _seconds)
-    if delay_s > DELAY_MAX_S:
-        raise ValueError("the label delay must be at most 366 days; use a schedule for this task")
-    return delay_s
+    return _read(labels, "delay", "seconds, a timedelta or a string such as '5m'", _seconds)
 
 
 def priority_of(labels: Mapping[str, object]) -> float:

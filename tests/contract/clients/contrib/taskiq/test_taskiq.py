@@ -330,9 +330,10 @@ def test_only_a_decorators_back_off_delays_no_first_run(broker, queue, declared,
     assert queue.stats()["delayed"] == is_delayed
 
 
-def test_a_decorators_back_off_delays_the_retry(broker, queue):
+@pytest.mark.parametrize("back_off_s", [600, timedelta(days=400).total_seconds()])
+def test_a_decorators_back_off_delays_the_retry(broker, queue, back_off_s):
     broker.add_middlewares(SmartRetryMiddleware())
-    task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, delay=600)
+    task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, delay=back_off_s)
 
     async def main():
         async with working(broker):
