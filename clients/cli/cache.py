@@ -118,7 +118,7 @@ def clear(name: str) -> None:
 @endpoints_option
 @click.argument("name")
 def delete_settings(name: str) -> None:
-    """Delete the settings and volatile keys of the cache NAME.
+    """Delete the settings of the cache NAME. A volatile cache also loses all its keys.
 
     First stop the programs that use the cache, because a running client does not store its settings
     again.

@@ -46,7 +46,7 @@ UNNAMED = ".rotating"
 def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     """Back up a running cluster to FILE (- for standard output).
 
-    Each Raft group is saved at its own point in time. Volatile keys and values in a Redis store
+    Each Raft group is saved at its own point in time. Volatile caches and values in a Redis store
     are left out. The file holds all other client data and the session identities, so protect it
     like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to different
     clusters or a file of message bodies cannot be read.

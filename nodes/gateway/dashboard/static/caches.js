@@ -132,7 +132,7 @@ function valueCard(name, key) {
 
 /** The size of one copy. A cache exists while it has keys or settings. */
 function sizeTiles(listed) {
-  if (listed && !listed.total) return ui.warning("There is no such cache: no key or setting has this cache's name.");
+  if (listed && !listed.total) return ui.warning("There is no such cache, unless its values are in a Redis store.");
   const { durable, keys, bytes: size, memory_bytes, max_bytes, evictions } = listed?.items[0] ?? {};
   return ui.tiles(["Mode", !listed ? "unknown" : durable ? "durable" : "volatile"], ["Keys", number(keys)],
     ["Size", bytes(size)], ["Memory", bytes(memory_bytes)], ["max_bytes", bytes(max_bytes)],
