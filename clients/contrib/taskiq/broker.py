@@ -7,14 +7,14 @@ import math
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware
+from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware, TaskiqMessage
 
 from ...errors import CoterieError
 from .._shared.site import Site
-from .._shared.workers.jobs import DELAY_MAX_S, Put, describe
+from .._shared.workers.jobs import Put, describe
 from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
-from .labels import delay_of, priority_of
+from .labels import delay_of, priority_of, remaining_delay_s
 from .listener import Listener
 from .tasks import DELAY_IS_GIVEN, Task
 
@@ -81,8 +81,6 @@ class CoterieBroker(AsyncBroker):
         is_explicit = is_retry or DELAY_IS_GIVEN in message.labels
         if delay_s and not is_explicit and delay_s == self._back_off_of(message.task_name):
             delay_s = 0.0
-        if delay_s > DELAY_MAX_S and not is_retry:  # A refused retry would lose its task.
-            raise ValueError("the label delay must be at most 366 days; use a schedule instead")
         return Put.of(message.message, delay_s, priority_of(message.labels))
 
     def _back_off_of(self, task_name: str) -> float:
@@ -104,22 +102,24 @@ class CoterieBroker(AsyncBroker):
         self._listeners.append(listener)
         try:
             while job := await listener.take():
-                task_id, problem = self._identify(job.body)
-                if problem:
-                    await listener.settle(partial(job.pass_on, problem))
+                task = self._identify(job.body)
+                if isinstance(task, str):
+                    await listener.settle(partial(job.pass_on, task))
+                elif delay_s := remaining_delay_s(task.labels, job.message):
+                    await listener.settle(partial(job.release, delay_s))
                 else:
-                    delivery = Delivery(job, listener, task_id)
+                    delivery = Delivery(job, listener, task.task_id)
                     yield AckableMessage(data=job.body, ack=self._watcher.expect(delivery))
         finally:
             listener.intake.stop()
 
-    def _identify(self, body: bytes) -> tuple[str, str]:
-        """Return the task's id, and why it cannot run. taskiq would discard such a message."""
+    def _identify(self, body: bytes) -> TaskiqMessage | str:
+        """Return the task, or why it cannot run. taskiq would discard such a message."""
         try:
             message = self.formatter.loads(body)
             message.parse_labels()
         except Exception as error:
-            return "", f"DecodeError: {describe(error)}"
+            return f"DecodeError: {describe(error)}"
         if self.find_task(message.task_name) is None:
-            return "", f"UnknownTask: the worker has not imported {message.task_name!r}"
-        return message.task_id, ""
+            return f"UnknownTask: the worker has not imported {message.task_name!r}"
+        return message

@@ -32,6 +32,8 @@ from coterie.clients.contrib.taskiq import (
 
 from support.processes import eventually
 
+DAY_S = 86_400
+
 
 @pytest.fixture
 def namespace():
@@ -241,14 +243,28 @@ def test_a_label_that_cannot_be_read_fails_the_send(broker, queue, labels):
     assert queue.peek() == []
 
 
-@pytest.mark.parametrize("delay", ["400d", timedelta(days=366, seconds=1), float("inf")])
-def test_a_delay_that_the_queue_would_shorten_fails_the_send(broker, queue, delay):
-    task = broker.register_task(lambda: None, "task")
-    with pytest.raises(SendTaskError) as raised:
-        send(broker, task, delay=delay)
-    assert "at most 366 days" in str(raised.value.__cause__)
-    send(broker, task, delay="366d")
-    assert queue.stats()["delayed"] == 1
+@pytest.mark.parametrize(
+    ("delay_days", "waited_days", "left_days"),
+    [(400, 366, 34), (1_000, 366, 366), (400, 400, None), (366, 366, None), (400, 0, None)],
+)
+def test_a_delay_beyond_the_queues_longest_is_extended(
+    broker, queue, monkeypatch, delay_days, waited_days, left_days
+):
+    runs, clock = [], time.time
+    task = broker.register_task(lambda: runs.append(1), "task")
+    send(broker, task, delay=timedelta(days=delay_days))
+    [waiting] = queue.delayed()
+    queue.reschedule([waiting.id], delay=0)
+    monkeypatch.setattr(time, "time", lambda: clock() + waited_days * DAY_S + 60)
+
+    async def main():
+        async with working(broker):
+            await eventually(lambda: runs or queue.stats()["delayed"], "the worker takes it")
+
+    asyncio.run(main())
+    monkeypatch.undo()
+    left = [round((one.due_at - time.time()) / DAY_S) for one in queue.delayed()]
+    assert (runs, left) == (([], [left_days]) if left_days else ([1], []))
 
 
 def test_a_priority_may_be_any_number(broker, queue):
