@@ -103,6 +103,7 @@ def test_no_cache_in_redis_is_listed_as_empty(clients: list[coterie.Client]) -> 
     first_page = client.caches(after="listing-", limit=1)
     assert [(info.name, info.keys) for info in first_page] == [("listing-c", 1)]
     assert not any(info.durable for info in client.caches())
+    client.cache("listing-c").clear()  # A later test waits until the homes hold no keys.
 
 
 def test_a_home_that_slept_is_fenced(redis: RedisServer) -> None:
