@@ -55,14 +55,19 @@ def comparison(results: Results, names: Iterable[str], rivals: tuple[str, ...]) 
     )
 
 
+def queue_rows(results: Results) -> list[str]:
+    rows = results.rows()
+    return [name for name in TITLES if {"rabbitmq", "nats"} & {*rows[name].runs}]
+
+
 def stores(results: Results) -> str:
-    names = [name for one in ("stores", "workers") for name in results.rounds(one)[0]["workloads"]]
+    of_queues = queue_rows(results)
+    names = [name for name in TITLES if name not in of_queues]
     return comparison(results, names, ("redis", "etcd"))
 
 
 def queues(results: Results) -> str:
-    names = [name for name, row in results.rows().items() if {"rabbitmq", "nats"} & {*row.runs}]
-    return comparison(results, names, ("rabbitmq", "redis", "nats"))
+    return comparison(results, queue_rows(results), ("rabbitmq", "redis", "nats"))
 
 
 def beside_rivals(results: Results) -> str:
@@ -143,6 +148,23 @@ def failover(results: Results) -> str:
     )
 
 
+def jobs(results: Results) -> str:
+    rounds = results.rounds("jobs")
+    first, place = rounds[0], max(result["quiet_place"] for result in rounds)
+
+    def row(name: str) -> tuple[str, ...]:
+        timings = [result["calls"][name] for result in rounds]
+        times = (spread((one[field] for one in timings), "ms") for field in ("short_ms", "long_ms"))
+        return f"`{name}`", *times, spread(one["ratio"] for one in timings)
+
+    head = ("Call", f"{first['short']:,} jobs", f"{first['long']:,} jobs", "Ratio")
+    return (
+        f"{table(head, map(row, first['calls']))}\n\n"
+        f"With three ready jobs in each of the {first['groups']:,} groups, "
+        f"a further tenant's only job started as number {place:,} at the latest."
+    )
+
+
 PARTS = {
     "origin": origin,
     "targets": targets,
@@ -153,4 +175,5 @@ PARTS = {
     "beside_rivals": beside_rivals,
     "http": http,
     "failover": failover,
+    "jobs": jobs,
 }

@@ -75,6 +75,7 @@ SETS = {
     ),
     "http": of(only("http --seconds 1.5", (n for n in http.WORKLOADS if n != "python_100"))),
     "failover": of(*(f"{FAILOVER} {name}" for name in ("lock", "queue", "cache"))),
+    "jobs": of("jobs"),
     "fleet": of("fleet --clients 200 --processes 4 --seconds 5"),
     "crowd": of("crowd --seconds 6"),
     "cost_paced": of(

@@ -18,6 +18,7 @@ from coterie.bench.compare.workloads import OF_IDEAL, WORKLOADS
 from coterie.bench.workloads.cost import KINDS, Cost, Usage
 from coterie.bench.workloads.crowd import Crowd
 from coterie.bench.workloads.fleet import Fleet, Phase
+from coterie.bench.workloads.jobs import Jobs, Timing
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "docs" / "figures"
 
@@ -60,6 +61,8 @@ def made_up(command):
     if name == "fleet":
         phases = Phase(0.3, 0.1, 0), Phase(0.4, 0.12, 2**20, 1), Phase(0.6, 0.2, 2**21, 2)
         return Fleet(options["clients"], *phases, 1, 1, 1, 0, 0, 0)
+    if name == "jobs":
+        return Jobs(options["short"], options["long"], 7, {"find": Timing(1, 4, 4)}, 8)
     if name == "cost":
         used = {kind: Usage(1, 0.9, 0.3, 2) for kind in options["only"] or KINDS}
         return Cost(options["nodes"], "fsync", 1, options["body"], 1, 1, Usage(0, 0.3, 0.1), used)
