@@ -99,8 +99,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
-        self.deferred_results = Deferred(cluster, RESULTS)
-        self.deferred_chords = Deferred(cluster, CHORDS)
+        # A worker repeats a write with its own prefixes, for keys and for a chord's body.
+        site = cluster
+        for given in (app.conf.broker_transport_options, app.conf.result_backend_transport_options):
+            site = site.with_keyprefix((given or {}).get("global_keyprefix") or "")
+        self.deferred_results = Deferred(site, RESULTS)
+        self.deferred_chords = Deferred(site, CHORDS)
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.

@@ -349,6 +349,21 @@ def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
     assert additions.OPTION not in body.properties
 
 
+@pytest.mark.parametrize("setting", ["broker", "result_backend"])
+def test_a_site_with_another_keyprefix_repeats_no_write(worker, monkeypatch, setting):
+    url, option = worker.app.backend.url, f"{setting}_transport_options"
+    other = Celery(broker=url, backend=url, set_as_current=False)
+    other.conf[option] = {"global_keyprefix": "other."}
+    [part] = chord([worker.first.s()], worker.first.s())().parent
+    with full_caches(monkeypatch):
+        worker.run_first()
+    for writes in (other.backend.deferred_results, other.backend.deferred_chords):
+        writes._repeat_ready(threading.Event(), other.backend.store_deferred)
+    worker.repeat_results()
+    assert part.state == states.SUCCESS
+    assert worker.sent() == [[[None]]]
+
+
 def test_only_a_worker_defers_a_result(cluster, monkeypatch):
     backend = Site(cluster, monkeypatch).app.backend
     with full_caches(monkeypatch), pytest.raises(coterie.Full):
