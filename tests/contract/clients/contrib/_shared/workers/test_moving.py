@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from redis import Redis
 
 from support.clusters import new_cluster
 from support.processes import clean_environment, until
@@ -104,6 +105,9 @@ def test_waiting_jobs_move_and_run_once(name, redis, root, tmp_path):
         )
 
     python(["-c", f"from tasks import *\n{sends}"], URL=redis.url)
+    if name == "taskiq-stream":  # A stopped worker leaves the entries that it has read ahead.
+        with Redis.from_url(redis.url) as old:
+            assert old.xreadgroup("taskiq", "old", {"taskiq": ">"}, 100)
     with new_cluster(1) as cluster, cluster.client() as client:
         url = url_of(cluster, "shop")
         env = {"URL": url, "COTERIE_URL": url, "REDIS_URL": redis.url}
