@@ -1,8 +1,8 @@
 """Decides whether more partitions fit on a node, from the nodes' capacities and replicas' sizes.
 
-A node may take a partition if it then uses at most nine tenths of each limit, so that the data can
-grow. It may also become as full as a node that has all of the same partitions. Otherwise a new
-machine could not replace a dead one in a nearly full cluster of three.
+A node may take a partition if it then uses at most nine tenths of each limit less its reserve, so
+that the data can grow. It may also become as full as a node that has all of the same partitions.
+Otherwise a new machine could not replace a dead one in a nearly full cluster of three.
 
 Every node holds group 0, so that group's size counts on each.
 
