@@ -31,7 +31,7 @@ from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from .._shared.large_values import check_size
 from .cluster import cluster_at, stored_name
-from .deferred import CHORDS, RESULTS, Deferred
+from .deferred import CHORDS, RESULTS, Deferred, name_for_site
 from .options import refuse_slips, require_encryption
 from .results import packed_bodies, parents
 from .results.chords import Chord
@@ -99,12 +99,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
-        # A worker repeats a write with its own prefixes, for keys and for a chord's body.
-        site = cluster
-        for given in (app.conf.broker_transport_options, app.conf.result_backend_transport_options):
-            site = site.with_keyprefix((given or {}).get("global_keyprefix") or "")
-        self.deferred_results = Deferred(site, RESULTS)
-        self.deferred_chords = Deferred(site, CHORDS)
+        self.deferred_results = Deferred(cluster, name_for_site(RESULTS, app.conf))
+        self.deferred_chords = Deferred(cluster, name_for_site(CHORDS, app.conf))
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.

@@ -15,10 +15,13 @@ have large values, but they may be what is full.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import json
 import logging
 import secrets
 import threading
 from collections.abc import Callable
+from typing import Any
 
 from ....protocols.queue.bounds import BODY_BYTES_MAX, LATER_MAX_US
 from ...errors import CoterieError, Empty, Full
@@ -42,6 +45,21 @@ READ_S = 5
 """The longest wait for the next piece."""
 DELAY_MAX_S = 30
 """A write waits a second longer after each refusal, up to this time."""
+
+
+def name_for_site(name: str, conf: Any) -> str:
+    """Return the name of a result backend's queue, which differs for each `global_keyprefix`.
+
+    A worker repeats a write with its own prefixes: the backend's for keys, and the broker's for a
+    chord's body. Their digest goes last, because permissions name the start of the queue's name.
+    """
+    prefixes = [
+        (options or {}).get("global_keyprefix") or ""
+        for options in (conf.broker_transport_options, conf.result_backend_transport_options)
+    ]
+    if not any(prefixes):
+        return name
+    return f"{name}.{hashlib.sha256(json.dumps(prefixes).encode()).hexdigest()[:16]}"
 
 
 class Deferred:

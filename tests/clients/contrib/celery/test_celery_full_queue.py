@@ -364,6 +364,23 @@ def test_a_site_with_another_keyprefix_repeats_no_write(worker, monkeypatch, set
     assert worker.sent() == [[[None]]]
 
 
+def test_each_pair_of_keyprefixes_has_its_own_queues_under_the_documented_name(
+    cluster, monkeypatch
+):
+    names = []
+    for broker, backend in [("", ""), ("a.", ""), ("", "a."), ("a.", "a."), ("a.", "b.")]:
+        site = Site(
+            cluster,
+            monkeypatch,
+            broker_transport_options={"global_keyprefix": broker},
+            result_backend_transport_options={"global_keyprefix": backend},
+        ).app.backend
+        for writes in (site.deferred_results, site.deferred_chords):
+            names.append(writes.queue.name.removeprefix(cluster_at(site.url).prefix))
+    assert len(set(names)) == len(names)
+    assert all(name.startswith("celery.deferred.") for name in names)
+
+
 def test_only_a_worker_defers_a_result(cluster, monkeypatch):
     backend = Site(cluster, monkeypatch).app.backend
     with full_caches(monkeypatch), pytest.raises(coterie.Full):
