@@ -39,7 +39,10 @@ class ClientPort(Protocol):
         """Give a result, a `Failure` or an exception to the caller of a request."""
 
     def watch_leaders(self, now: float) -> None:
-        """Have the nodes announce new leaders for a while. Call it with each renewal."""
+        """Have the nodes announce new leaders to this client for the next three minutes.
+
+        To keep that up, call it every few seconds. It sends a request only when one is due.
+        """
 
 
 class Environment(NamedTuple):
