@@ -152,7 +152,7 @@ class ValidatingPlugin(Replicated):
         self._batches.pop(group, None)
 
     def is_idle(self) -> bool:
-        """Whether only an event or `deadline` can give `flush` work; see the engine's scheduler."""
+        """Returns True. Override it if `flush` can have work without an event or a `deadline`."""
         return True
 
     def _is_batch(self, group: GroupId, token: Any) -> bool:

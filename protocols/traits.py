@@ -49,8 +49,8 @@ def reads(names: str | Names) -> Permission:
     """Needs a read rule for the name or names in this field, or from this function.
 
     If the function returns an empty list, every user may send the request. If it returns None, the
-    user needs a rule for the pattern `*`. A node sends a notification with a permission only while
-    the receiver has a matching rule.
+    user needs a rule for the pattern `*`. If a notification declares a permission, a node sends it
+    only while the receiver has a matching rule.
     """
     if isinstance(names, str):
         return Permission(None, READ, attrgetter(names), names)
@@ -122,23 +122,28 @@ def declare(
     """Declare a message's traits. Each function gets the message, and must be quick.
 
     - `permission`: `reads(…)`, `writes(…)`, `ADMIN` or `ANY_USER`.
-    - `adds_state`: whether an operation can make the state larger. Such operations are refused
-      while a node is short of memory, and so are those that do not say.
+    - `adds_state`: whether an operation or `Internal` message can make the state larger. If so, it
+      is refused while a node is short of memory. One that does not say is refused too, unless it
+      comes from `next_internal`.
     - `key`: the field or function that gives the text which selects the partition.
     - `ready`: for an operation that can fail with WOULD_BLOCK, a query that fails likewise. That
       query needs the field `linger_us`.
-    - `undo`: gets an operation and a result whose caller has left, and returns the reverse. For a
-      plugin in group 0, nothing is undone after the client's `close`.
-    - `items`: how many items a request holds. Four cost as much as one more request.
-    - `value_bytes`: the size of a response that can be large, so that small ones go first.
+    - `undo`: gets an operation and its result, and returns the reverse operation, which the client
+      sends if the caller was cancelled. For a plugin in group 0, nothing is undone after the
+      client's `close`.
+    - `items`: how many items a request holds. In flow control, four items count as one request.
+    - `value_bytes`: the size of a result that can be large, so that a node sends small ones first.
     - `urgent`: a delay could end a lease, so the request overtakes others under load.
-    - `renewal`: no caller waits for the request, so an idle node may gather several.
+    - `renewal`: the request only keeps something alive, and no caller waits for it. So an idle node
+      may gather several before it handles them.
     - `background`: the dashboard does not count this response as throughput.
     - `label`: the name in metrics, audit lines and errors, if the class was renamed.
     - `prevalidated`: whoever builds the request checks its fields' types, so the client need not.
-    - `overwrites`: the (name, key) that an operation sets, with "" for all keys. If its caller
-      gives up, it is not resent, and cannot overtake that client's later writes of the key.
-    - `removal`: such an operation is resent even then.
+    - `overwrites`: the (name, key) that an operation sets, where the key "" means all keys. If the
+      caller gives up, the operation is not resent, and is never applied after that client's later
+      writes of the key.
+    - `removal`: an operation with `overwrites` deletes, so it is resent even if its caller gives
+      up.
     """
     traits: list[tuple[dict[type[Any], Any], object]] = [
         (PERMISSIONS, permission),

@@ -248,7 +248,8 @@ def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str,
 def trace(name: str, key: str, seconds: float, as_json: bool) -> None:
     """Print the MESI state of KEY in every node and near cache as it changes.
 
-    Near-cache states come from the key's home node, so an evicted entry may still be shown.
+    Near-cache states come from the key's home node, so an entry that a near cache has evicted
+    may still be shown.
     """
     began = time.monotonic()
     with connected() as client:

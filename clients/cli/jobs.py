@@ -84,7 +84,7 @@ def delayed(name: str, count: int, as_json: bool) -> None:
 def cancel(name: str, ids: tuple[str, ...], key: str | None) -> None:
     """Delete the ready or delayed messages IDS of the queue NAME and print their count.
 
-    If one of them does not wait, it deletes the others and exits 1.
+    If one of IDS is neither ready nor delayed, the command deletes the others and exits 1.
     """
     _check_selection(ids, key)
     with existing(name) as queue:
@@ -103,7 +103,8 @@ def cancel(name: str, ids: tuple[str, ...], key: str | None) -> None:
 def reschedule(name: str, ids: tuple[str, ...], key: str | None, delay: float) -> None:
     """Give the ready or delayed messages IDS of the queue NAME a new delay, and print their count.
 
-    If one of them does not wait, or would expire first, it moves the others and exits 1.
+    If one of IDS is neither ready nor delayed, or would expire before the new delay ends, the
+    command moves the others and exits 1.
     """
     _check_selection(ids, key)
     with existing(name) as queue:

@@ -144,8 +144,8 @@ def watch(prefix: str, as_json: bool) -> None:
 def release(name: str) -> None:
     """Revoke the lock NAME and grant it to the next waiter.
 
-    That also ends the timeout of a Django lock. The old holder may learn of this late; only a fence
-    stops it. Exits 1 if the lock was not held.
+    It also frees a Django lock that has a timeout. The old holder may learn late that it has lost
+    the lock; only a fence stops it. Exits 1 if the lock was not held.
     """
     with connected() as client:
         if not (_release_timed(client, name) or client.force_release(name)):
@@ -180,7 +180,7 @@ def _release_timed(client: Client, name: str) -> bool:
 @click.argument("name")
 @click.option("--prefix", is_flag=True, help="Delete all whose names begin with NAME.")
 def delete_fence(name: str, prefix: bool) -> None:
-    """Delete the fence NAME and print the count. Stale tokens stay stale."""
+    """Delete the fence NAME and print how many were deleted. Stale tokens stay stale."""
     with connected() as client:
         click.echo(client.fence(name).delete(prefix=prefix))
 

@@ -270,7 +270,7 @@ def _count(text: str) -> int:
 def configure(
     name: str, reset: tuple[str, ...], create: bool, as_json: bool, **options: Any
 ) -> None:
-    """Change the given settings of the queue NAME and print all. `none` removes a limit.
+    """Change the given settings of the queue NAME and print all settings. `none` removes a limit.
 
     These values outrank those that programs pass, until you --reset them.
     """

@@ -56,8 +56,9 @@ class Environment(NamedTuple):
 class ClientPlugin:
     """Batches a protocol's requests, and keeps its soft state.
 
-    A plain `Call` goes to the cluster. An instance of a subclass is a *request*, which goes to the
-    client plugin that it names. A client creates that at the first request, and again after a fork.
+    A plain `Call` goes to the cluster. An instance of a subclass of `Call` is a *request*, which
+    goes to a client plugin. A client creates that plugin at its first request, and again after a
+    fork.
 
     `await client.channel(YourClass).request(call)` hands a request to `YourClass`. Set both
     `call.plugin` and `YourClass.plugin` to the plugin's name.
@@ -75,11 +76,12 @@ class ClientPlugin:
         return cls(port)
 
     def submit(self, call: Call, now: float, /) -> None:
-        """Take a request, and `complete` it now or later. May raise `CoterieError`."""
+        """Take a request, and `port.complete` it now or later. May raise `CoterieError`."""
         raise NotImplementedError
 
     def cancel(self, call: Call, now: float, /) -> None:
-        """The caller has left. The request may have completed, even in an earlier instance."""
+        """Called when the caller of a request has given up. The request may have completed already,
+        even in an earlier instance of this client plugin."""
 
     def flush(self, now: float) -> None:
         """Submit the requests batched during this turn."""
@@ -89,19 +91,21 @@ class ClientPlugin:
         return ()
 
     def keepalive(self, group: GroupId, now: float) -> Query | None:
-        """Build a keepalive. Called periodically, and on a leader change."""
+        """Build a keepalive for one of `groups`. Called three times a second, and on a leader
+        change."""
         return None
 
     def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
-        """Handle the response of the leader of `term`. The core handles retryable failures."""
+        """Handle the response of the leader of `term`. The client handles retryable failures."""
 
     def on_notification(self, notification: Notification, now: float) -> None:
         """Handle a message pushed by a leader. Notifications can be lost or duplicated."""
 
     def on_notifications_lost(self, now: float) -> None:
-        """A connection was replaced while `ClientPort.watch_leaders` was in force."""
+        """Called when a connection was replaced, so notifications may be lost. It is called only
+        while `ClientPort.watch_leaders` is in force."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         """Handle a partition's first known leader, or a change of leader or term."""
@@ -114,8 +118,8 @@ class ClientPlugin:
         """Run the timers that are due."""
 
     def close(self, now: float) -> None:
-        """Submit final requests. The core waits for these, and for earlier calls with a `done`
-        callback, until the grace period ends."""
+        """Submit final requests. The client waits for these, and for earlier calls with a `done`
+        callback, normally for at most 2 s."""
 
     def forget(self) -> None:
         """Drop what other threads could still read, in a forked child or a reopened client."""

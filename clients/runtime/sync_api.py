@@ -37,12 +37,13 @@ def blocking(
 ) -> Callable[Concatenate[Any, P], T]:
     """Return the blocking form of a coroutine method, with the same signature and docstring.
 
-    With `releases`, it is `guarded`. `fast_path(impl, args, kwargs)` runs first; unless it returns
-    NotImplemented, no coroutine is created.
+    Set `releases` for a method that releases something. The blocking form is then `guarded` against
+    Ctrl-C. `fast_path(impl, args, kwargs)` runs first; unless it returns NotImplemented, no
+    coroutine is created.
 
     To give an async class a sync twin, keep the async object in the twin's `self._impl`, with the
-    channel of a sync `Client`. Define each method like `get = blocking(AsyncThing.get)`. If that
-    awaits anything but its channel, the twin raises RuntimeError.
+    channel of a sync `Client`. Define each method like `get = blocking(AsyncThing.get)`. If the
+    async method awaits anything but its channel, the twin raises RuntimeError.
     """
 
     @functools.wraps(method)

@@ -124,7 +124,8 @@ def add(name: str, directory: Path) -> None:
     """Give NODE a key of its own in DIRECTORY/NODE/node.key, and print its public key.
 
     DIRECTORY is the one written by `coterie init`. Give the public key of a new node to `coterie
-    member add`. A member that has only the shared cluster key just needs a copy of the file.
+    member add`. If NODE is already a member and has only the shared cluster key, just copy the new
+    file to it.
     """
     with checking():
         target = directory / parse_name(name) / NODE_KEY

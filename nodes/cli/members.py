@@ -148,8 +148,8 @@ def add(
 ) -> None:
     """Add NODE, which serves clients at HOST:PORT (peers on PORT+100, PUB on PORT+200).
 
-    It becomes a member once it runs. Without keys, `coterie node --join` adds and starts a node in
-    one step.
+    NODE becomes a member once you start it. In a cluster without keys, `coterie node --join` adds
+    and starts a node in one step.
     """
     with administration(endpoints) as cluster:
         where = parse_address(address)
@@ -308,14 +308,17 @@ def wait_for_replication(
 ) -> None:
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
-    Run it before you stop the next node, with the name of the one that you have started. It waits
-    for each NODE, dead or not. It can succeed without any other dead member whose copies have
-    moved, if that member was dead when the wait began or a new node has replaced it. If a NODE is
-    not a member and does not join within a minute, the command exits 64.
+    Run it before you stop the next node, and give the node that you have just started as NODE. The
+    command waits for each NODE, even a dead one. If a NODE is not a member and does not join within
+    a minute, the command exits 64.
 
-    It also waits through a loss of quorum. It does not wait for a move that only evens out the
-    nodes and has no room. At the timeout it exits 69 if `coterie status` would fail, and otherwise
-    75.
+    The command also waits for other dead members, with two exceptions: a member that was dead when
+    the wait began, and one that a new node has replaced. For those, it waits only until their
+    copies have moved.
+
+    The command keeps waiting through a loss of quorum. It does not wait for a move that only evens
+    out the nodes, if the target lacks the memory or disk space for that move. At the timeout it
+    exits 69 if `coterie status` would fail, and otherwise 75.
     """
     deadline = _deadline(timeout)
     addresses = listed(endpoints)
@@ -407,7 +410,8 @@ def leader() -> None:
 def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
     """Make NODE the leader of GROUP (default 0, which holds the locks).
 
-    A partition returns to its preferred leader once that node has been healthy for 30 s.
+    The transfer of a partition does not last. The cluster prefers one leader for each partition,
+    and that node leads again once it has been a healthy follower for 30 s.
     """
     *groups, name = where
     if len(groups) > 1 or not all(group.isascii() and group.isdigit() for group in groups):

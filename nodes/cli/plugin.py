@@ -22,7 +22,7 @@ def plugin() -> None:
 @click.argument("name")
 @endpoints_option
 def enable(name: str, endpoints: str) -> None:
-    """Enable the plugin NAME, once every node has restarted with it installed.
+    """Enable the plugin NAME. First install it on every node, and restart each node.
 
     Exits 1 if a member lacks it, and 75 if one is down. It is safe to repeat.
     """
