@@ -270,7 +270,8 @@ class Client:
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block". No message is
                 dropped while it is leased or waits for an earlier message of its group. Blocked
-                clients take turns, and no later put overtakes them, even a smaller one.
+                clients take turns, so a smaller put does not overtake a larger one. The queue skips
+                a blocked put only if the workers cannot make space for it.
             dead_retention: Seconds after which a dead letter is deleted, up to 366 days.
             group_concurrency: How many messages of one group may be leased at once.
             max_rate: How many messages all workers together may get, such as "20/s" or "100/15m".

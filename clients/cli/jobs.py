@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from ..queues.schedules import Schedule
     from ..queues.views import PeekedMessage
 
-key_option = click.option("--key", help="In place of IDS, the message that waits for this key.")
+key_option = click.option("--key", help="In place of IDS, the waiting message that has this key.")
 
 
 @click.command()
 @endpoints_option
 @click.argument("name")
 @click.argument("id", required=False)
-@click.option("--key", help="In place of ID, the message that waits for this key.")
+@click.option("--key", help="In place of ID, the waiting message that has this key.")
 @click.option("--started", is_flag=True, help="With --key, also one whose delivery has begun.")
 @json_option("Print a JSON object.")
 def find(name: str, id: str | None, key: str | None, started: bool, as_json: bool) -> None:

@@ -27,7 +27,9 @@ TIMEOUT_S = 60.0
 @click.command()
 @endpoints_option
 @click.argument("files", nargs=-1)
-@click.option("--give-up", is_flag=True, help="Make their messages dead letters without a body.")
+@click.option(
+    "--give-up", is_flag=True, help="Make the listed messages dead letters without a body."
+)
 @click.option("--yes", is_flag=True, help="With --give-up, do not ask for confirmation.")
 @json_option("Print a JSON list.")
 def lost(files: tuple[str, ...], give_up: bool, yes: bool, as_json: bool) -> None:

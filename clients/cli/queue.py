@@ -69,12 +69,12 @@ for command in (lost, *JOB_COMMANDS):
 @click.option("--delay", type=Seconds(), default=0.0, metavar="S", help="Deliver after S seconds.")
 @message_options
 @click.option("--dedup-id", help="Ignore repeats of this id for five minutes.")
-@click.option("--key", help="At most one message waits for this key.")
+@click.option("--key", help="At most one message with this key waits for its first delivery.")
 @click.option(
     "--if-exists",
     type=click.Choice(["keep", "replace"]),
     default="keep",
-    help="What becomes of the message that waits for the key.",
+    help="What becomes of the waiting message that has the key.",
 )
 def put(name: str, body: tuple[str, ...], lines: bool, **options: Any) -> None:
     """Enqueue each BODY in the queue NAME and print the ids.
@@ -235,7 +235,12 @@ def _count(text: str) -> int:
     "--max-deliveries", type=Count(min=1), metavar="N", help="Attempts before a message is dead."
 )
 @click.option("--max-length", type=Limit(_count), metavar="N", help="Limit on waiting messages.")
-@click.option("--max-bytes", type=Limit(parsing.size), metavar="SIZE", help="Limit on their size.")
+@click.option(
+    "--max-bytes",
+    type=Limit(parsing.size),
+    metavar="SIZE",
+    help="Limit on the total size of waiting messages.",
+)
 @click.option(
     "--on-full",
     type=click.Choice(["reject", "block", "drop_oldest"]),

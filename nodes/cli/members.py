@@ -55,7 +55,8 @@ timeout_option = click.option(
     "--timeout",
     type=Seconds(0),
     metavar="S",
-    help="Exit 75 after S seconds, or later while message bodies arrive. The change continues.",
+    help="Stop waiting after S seconds. The time starts again whenever message bodies are copied."
+    " The change itself continues.",
 )
 
 
@@ -205,7 +206,7 @@ def _loaded(reports: Mapping[str, Report]) -> list[LoadedKeys]:
 @click.option(
     "--force",
     is_flag=True,
-    help="Begin even if the other nodes lack room. The partitions then wait for it.",
+    help="Begin even if the other nodes lack room. The partitions then wait until there is room.",
 )
 @json_option
 def remove(
@@ -290,7 +291,7 @@ def _removal_notes(members: Sequence[MemberRow], reports: Mapping[str, Report]) 
 @click.option(
     "--allow-dead",
     is_flag=True,
-    help="Stop waiting for a member, other than a NODE, once the cluster has repaired its loss.",
+    help="Stop waiting for any dead member, other than a NODE, once its copies have moved.",
 )
 @click.option(
     "--ignore-plugin-faults",

@@ -71,7 +71,7 @@ def recover(
     lost = report.missing or report.lost_bodies
     if not lost and all(map(report.has_every_write, report.sources)):
         click.echo("The survivors hold every write that was acknowledged before they stopped.")
-    click.echo("Never start the old nodes again, and restart the clients.")
+    click.echo("Never start the old nodes again. Restart any client that does not reconnect.")
     old = report.sources[CONTROL].configuration
     cluster.print_start_command(f"cluster {old.cluster:016x}", uses_external_store(old))
 

@@ -71,7 +71,7 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option(
     "--fill-disks",
     type=click.Choice(list(TAKEN_DISKS)),
-    help="Fill small disks in every run. Another program takes the rest of this many.",
+    help="Fill small disks in every run. On this many of them, another program takes the rest.",
 )
 @click.option(
     "--one-fault",
@@ -83,7 +83,7 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option("--zones", is_flag=True, help="Give the nodes zones in every run, not only in some.")
 @click.option("--users", is_flag=True, help="Enforce permissions in every run, not only in some.")
 @click.option(
-    "--require-paths", is_flag=True, help="Fail if no run reaches one of the counted paths."
+    "--require-paths", is_flag=True, help="Fail unless each counted path is reached by some run."
 )
 @click.option("--processes", type=click.IntRange(1), default=1, help="Worker processes.")
 @click.option("--trace", is_flag=True, help="Print every event (needs --seed).")
