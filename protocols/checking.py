@@ -82,8 +82,9 @@ class _Checked(msgspec.Struct):
 class ValidatingPlugin(Replicated):
     """A `Replicated` that can refuse an operation before it costs a commit.
 
-    `checks` maps request types to functions, which the leader calls with each such request. A
-    function returns a `Failure` to refuse it, or None.
+    `checks` maps message types to functions. Each gets one operation or query, and returns a
+    `Failure` to refuse it, or None. It must depend only on that message, because it also runs on
+    followers, and for the retry of an operation that is already applied.
     """
 
     checks: ClassVar[Checks] = {}

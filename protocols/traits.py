@@ -132,16 +132,19 @@ def declare(
       sends if the caller was cancelled. For a plugin in group 0, nothing is undone after the
       client's `close`.
     - `items`: how many items a request holds. In flow control, four items count as one request.
-    - `value_bytes`: the size of a result that can be large, so that a node sends small ones first.
+    - `value_bytes`: on a `Result` that can be large, its size, so that a node sends small ones
+      first.
     - `urgent`: a delay could end a lease, so the request overtakes others under load.
     - `renewal`: the request only keeps something alive, and no caller waits for it. So an idle node
       may gather several before it handles them.
     - `background`: the dashboard does not count this response as throughput.
-    - `label`: the name in metrics, audit lines and errors, if the class was renamed.
-    - `prevalidated`: whoever builds the request checks its fields' types, so the client need not.
-    - `overwrites`: the (name, key) that an operation sets, where the key "" means all keys. If the
-      caller gives up, the operation is not resent, and is never applied after that client's later
-      writes of the key.
+    - `label`: replaces the class's name in HTTP paths and responses, metrics, audit lines and
+      errors. Use it to keep the old name when you rename the class.
+    - `prevalidated`: the client skips its check of the fields' types, so your code must check them.
+      A node silently drops a request with a wrong type, and the calls batched with it.
+    - `overwrites`: in a partitioned plugin, the (name, key) that an operation sets, where the key
+      "" means all keys. If the call raises `Indeterminate`, the operation is not resent, and is
+      never applied after that client's later operations that declare the same key.
     - `removal`: an operation with `overwrites` deletes, so it is resent even if its caller gives
       up.
     """

@@ -24,7 +24,9 @@ def would_block(result: object) -> bool:
 
 
 class WaitingPlugin(ValidatingPlugin):
-    """Holds a query that fails with WOULD_BLOCK until it succeeds, for up to its `linger_us`.
+    """Holds a query that fails with WOULD_BLOCK until a write lets it succeed.
+
+    The limit is the query's `linger_us`, and at most 2 s. With `wait=`, the client then repeats it.
 
     An override of `__init__`, `on_leader`, `deadline` or `on_deadline` must call this class's.
     """

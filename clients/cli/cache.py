@@ -246,10 +246,10 @@ def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str,
 )
 @json_option("Print a JSON object for each change.")
 def trace(name: str, key: str, seconds: float, as_json: bool) -> None:
-    """Print the MESI state of KEY in every node and near cache as it changes.
+    """Poll the MESI state of KEY in every node and near cache, and print the changes.
 
-    Near-cache states come from the key's home node, so an entry that a near cache has evicted
-    may still be shown.
+    A near cache is shown as E if it is the only holder, and otherwise as S. That is so even if it
+    has changed or evicted its copy.
     """
     began = time.monotonic()
     with connected() as client:

@@ -42,8 +42,9 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
     """Run COMMAND while holding the lock NAME.
 
     COMMAND gets the fencing token in COTERIE_LOCK_TOKEN. Without COMMAND, print the token and hold
-    the lock until a signal arrives, and then exit 0. If the lock is lost, or this process is
-    terminated or killed, COMMAND ends with all the processes that it has started.
+    the lock until a signal arrives, and then exit 0. If the lock is lost, COMMAND and its
+    descendants get SIGTERM, and SIGKILL 5 s later. If this process gets SIGTERM or SIGKILL, they
+    get the same signal.
 
     Exits with COMMAND's code, or 128 + n if signal n killed it. Other codes: 76 lock lost, 75 timed
     out, 69 no quorum, 64 usage error.
@@ -144,8 +145,8 @@ def watch(prefix: str, as_json: bool) -> None:
 def release(name: str) -> None:
     """Revoke the lock NAME and grant it to the next waiter.
 
-    It also frees a Django lock that has a timeout. The old holder may learn late that it has lost
-    the lock; only a fence stops it. Exits 1 if the lock was not held.
+    For a Django lock, even one with a timeout, NAME is the value of `lock.name`. The old holder may
+    learn late that it has lost the lock; only a fence stops it. Exits 1 if the lock was not held.
     """
     with connected() as client:
         if not (_release_timed(client, name) or client.force_release(name)):

@@ -106,7 +106,8 @@ def put(name: str, body: tuple[str, ...], lines: bool, **options: Any) -> None:
 def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
     """Receive a message from the queue NAME, print its body and acknowledge it.
 
-    With -n, print one body per line. Exits 75 on timeout, even if some messages arrived.
+    If -n is above 1, a newline follows each body. Use --json for bodies that contain newlines.
+    Exits 75 on timeout, even if some messages arrived.
     """
     if sys.__stdout__ is None:
         raise Failed("standard output is closed: no message was taken")
@@ -310,7 +311,10 @@ def purge(name: str, dead: bool) -> None:
 @endpoints_option
 @click.argument("name")
 def delete(name: str) -> None:
-    """Delete the queue NAME with all its messages and settings. Exits 1 if it does not exist."""
+    """Delete the queue NAME with its messages, schedules and settings.
+
+    A program that still uses the queue creates it again. Exits 1 if the queue does not exist.
+    """
     with opened(name) as found:
         if not found.delete():
             raise no_queue(name)

@@ -58,7 +58,8 @@ def publish(name: str, body: tuple[str, ...], lines: bool) -> None:
 def subscribe(name: str, timeout: float | None, count: int | None, as_json: bool) -> None:
     """Print the messages of the topic NAME, one per line, until interrupted.
 
-    Standard error says when the subscription is active, and when messages may have been missed.
+    Standard error says when the subscription is active. If messages may have been missed, the next
+    one comes with a warning there, or with `missed` set if you use --json.
     """
     until = None if timeout is None else time.monotonic() + timeout
     with connected() as client, client.topic(name).subscribe() as messages:

@@ -26,7 +26,8 @@ class ClientPort(Protocol):
 
     @property
     def partitions(self) -> int:
-        """The number of partitions, or 0 until a call with a key has been sent."""
+        """The number of partitions, or 0 until a node has reported it. To make the client ask,
+        submit a call with a `key`."""
 
     @property
     def group_of(self) -> Callable[[str], GroupId]:
@@ -39,7 +40,7 @@ class ClientPort(Protocol):
         """Give a result, a `Failure` or an exception to the caller of a request."""
 
     def watch_leaders(self, now: float) -> None:
-        """Have the nodes announce new leaders to this client for the next three minutes.
+        """Have the nodes announce new leaders to this client for a limited time.
 
         To keep that up, call it every few seconds. It sends a request only when one is due.
         """
@@ -61,7 +62,8 @@ class ClientPlugin:
     fork.
 
     `await client.channel(YourClass).request(call)` hands a request to `YourClass`. Set both
-    `call.plugin` and `YourClass.plugin` to the plugin's name.
+    `call.plugin` and `YourClass.plugin` to the plugin's name. A `Failure` or an exception comes
+    back as the result, so pass the result to `result_of`, which raises it.
     """
 
     plugin: ClassVar[str]
@@ -80,8 +82,8 @@ class ClientPlugin:
         raise NotImplementedError
 
     def cancel(self, call: Call, now: float, /) -> None:
-        """Called when the caller of a request has given up. The request may have completed already,
-        even in an earlier instance of this client plugin."""
+        """Called when the caller of `request(call, cancel=True)` has given up. The request may have
+        completed already, even in an earlier instance of this client plugin."""
 
     def flush(self, now: float) -> None:
         """Submit the requests batched during this turn."""
@@ -108,7 +110,8 @@ class ClientPlugin:
         while `ClientPort.watch_leaders` is in force."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
-        """Handle a partition's first known leader, or a change of leader or term."""
+        """Handle a partition's new leader or term. It is not called for the leaders that the client
+        had found before it created this plugin."""
 
     def deadline(self) -> float | None:
         """Return when `on_deadline` is next due."""
@@ -118,8 +121,10 @@ class ClientPlugin:
         """Run the timers that are due."""
 
     def close(self, now: float) -> None:
-        """Submit final requests. The client waits for these, and for earlier calls with a `done`
-        callback, normally for at most 2 s."""
+        """Complete the pending requests, and submit final calls to partitions. The client waits for
+        these calls, and for earlier ones with a `done` callback, normally for at most 2 s. Calls to
+        group 0 fail at once."""
 
     def forget(self) -> None:
-        """Drop what other threads could still read, in a forked child or a reopened client."""
+        """Called when a forked child or a reopened client discards this instance. Clear any state
+        that the application's threads read directly, such as a local cache."""

@@ -944,7 +944,7 @@ class Queue:
         messages, which count no delivery.
 
         Each lease is renewed until its message is settled or dropped. `enumerate` or a generator
-        keeps a message until the next one arrives, so `nack` one that you skip. With
+        keeps a message until the next one arrives, so `nack` one that you skip, with a delay. With
         `auto_extend=True`, only settling ends the renewal, as `itertools.batched` needs. With
         False, only a `with` block renews a lease.
         """

@@ -37,9 +37,10 @@ def blocking(
 ) -> Callable[Concatenate[Any, P], T]:
     """Return the blocking form of a coroutine method, with the same signature and docstring.
 
-    Set `releases` for a method that releases something. The blocking form is then `guarded` against
-    Ctrl-C. `fast_path(impl, args, kwargs)` runs first; unless it returns NotImplemented, no
-    coroutine is created.
+    Set `releases` only for a method that starts a release with one `Channel.commit`, and changes
+    nothing before that. If Ctrl-C comes before that commit, the method runs again, so that the
+    release is not lost. `fast_path(impl, args, kwargs)` runs first, and its result is returned
+    unless it is NotImplemented.
 
     To give an async class a sync twin, keep the async object in the twin's `self._impl`, with the
     channel of a sync `Client`. Define each method like `get = blocking(AsyncThing.get)`. If the

@@ -83,7 +83,7 @@ def beside_rivals(results: Results) -> str:
         "Depending on the operation, "
         f"one blocking caller gets {span('etcd', single)} times the rate of etcd, "
         f"{span('rabbitmq', single)} times that of RabbitMQ, and {span('redis', single)} times "
-        "that of an unreplicated Redis.\n"
+        "that of an unreplicated Redis that syncs each durable write to disk.\n"
         f"Concurrent calls are batched, so many asyncio tasks get {span('etcd', tasks)} times the "
         f"rate of etcd, and {span('redis', tasks)} times that of Redis."
     )
@@ -143,8 +143,8 @@ def failover(results: Results) -> str:
     idle = results.runs("failover")[0].rounds[0].get("idle_near_caches")
     beside = f" while {idle:,} idle clients hold cached copies" if idle else ""
     return (
-        f"When a leader crashes{beside}, locks pause for {lock}, queues for {queue} and caches "
-        f"for {cache}. Clients retry by themselves."
+        f"When a leader's process crashes{beside}, locks pause for {lock}, queues for {queue} and "
+        f"caches for {cache}. Clients retry by themselves."
     )
 
 

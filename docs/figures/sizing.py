@@ -51,7 +51,8 @@ def clients(results: Results) -> str:
         rows.append((f"Each {phase} client", *cells))
     head = ("CPU per second", "Three nodes together", "The busiest node", "The client's process")
     return (
-        f"{table(head, rows)}\n\nA client also takes {client_kib(rounds, 'reading')} in each node. "
+        f"{table(head, rows)}\n\n"
+        f"A client with a near cache also takes {client_kib(rounds, 'reading')} in each node. "
         f"By extrapolation, the busiest node uses half a core with {spread(capacities(results))} "
         "reading clients."
     )

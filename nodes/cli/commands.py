@@ -49,7 +49,8 @@ def node(**flags: str | bool | None) -> NoReturn:
     """Run one node in this process, until SIGTERM or SIGINT.
 
     Nodes started with the same --peers bootstrap a cluster together. To add a node later, give it
-    --name, --join and its own address (--bind or --advertise).
+    --name, --join and its own address (--bind or --advertise). In a cluster with keys, first run
+    `coterie keys add` and `coterie member add`.
 
     Every option can also be set as COTERIE_<OPTION> in the environment, or in the --config file.
     A flag overrides the environment, which overrides the file.

@@ -24,8 +24,11 @@ def config() -> None:
 @click.argument("file", required=False)
 @json_option
 def check(file: str | None, as_json: bool, **flags: str | None) -> None:
-    """Validate FILE, the environment and the flags as `coterie node` would, and print each setting
-    with its source. Writes nothing and contacts no node. Exits 64 if a setting is invalid."""
+    """Validate FILE, the environment and the flags, and print each setting with its source.
+
+    Exits 64 if a setting is invalid. It writes nothing, and compares the settings with neither the
+    node's data nor the cluster.
+    """
     if file and flags["config"]:
         raise WrongUsage("give either FILE or --config")
     found, sources = configure({**flags, "config": file or flags["config"]}, dry_run=True)

@@ -45,7 +45,10 @@ def check(
     data: Path | None,
     endpoints: str,
 ) -> None:
-    """Exit 1 unless each NODE is running, or is as the options say. Changes nothing."""
+    """Check that each NODE is running, or with --stopped that it is not.
+
+    The other options add checks. Exits 1 if any check fails. Changes nothing.
+    """
     if stopped and (upgraded or data):
         raise WrongUsage("--stopped cannot be combined with --upgraded or --data")
     with Observer(listed(endpoints)) as observer:

@@ -310,12 +310,12 @@ def wait_for_replication(
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
     Run it before you stop the next node, and give the node that you have just started as NODE. The
-    command waits for each NODE, even a dead one. If a NODE is not a member and does not join within
+    command waits for each NODE, even a dead one. If `coterie member ls` does not list a NODE within
     a minute, the command exits 64.
 
-    The command also waits for other dead members, with two exceptions: a member that was dead when
-    the wait began, and one that a new node has replaced. For those, it waits only until their
-    copies have moved.
+    The command also waits for other members that are down, with two exceptions: a member that
+    `coterie status` already showed as `dead` when the wait began, and one that a new node has
+    replaced. For those, it waits only until their copies have moved.
 
     The command keeps waiting through a loss of quorum. It does not wait for a move that only evens
     out the nodes, if the target lacks the memory or disk space for that move. At the timeout it

@@ -48,7 +48,7 @@ def recover(
     without: tuple[str, ...],
     partitions: int | None,
 ) -> None:
-    """Create a new cluster in --data after a majority of the nodes lost their data.
+    """Create a new cluster in --data after a majority of any Raft group lost its data.
 
     Stop all nodes and give every surviving data directory, or the directory of `coterie up`. They
     are only read. Each group continues from its most up-to-date copy, and the report says what may

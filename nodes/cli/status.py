@@ -152,8 +152,9 @@ def show_queues(queues: Sequence[Mapping[str, Any]], ring: RingView) -> None:
 def status(endpoints: str, as_json: bool) -> NoReturn:
     """Show the nodes, partitions and queues, and how many more nodes may fail.
 
-    Exits 1, with the cause and the next step, if any data is unavailable, or if nodes belong to
-    different clusters or have incompatible versions.
+    Exits 1, with the cause and the next step, if a Raft group is unavailable, or if nodes belong to
+    different clusters or have incompatible versions. Other problems are only warnings, even a
+    failed Redis store.
     """
     addresses = listed(endpoints)
     with checking("--endpoints"):

@@ -23,7 +23,7 @@ def upgrade() -> None:
 def finish(endpoints: str, as_json: bool) -> None:
     """Raise the cluster version to that of the nodes' release. No node can go back afterwards.
 
-    Exits 1 if a member is not upgraded, and 75 if one is down. It is safe to repeat.
+    Exits 1 if only some members are upgraded, and 75 if one is down. It is safe to repeat.
     """
     with administration(endpoints) as cluster:
         try:

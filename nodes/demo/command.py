@@ -238,7 +238,7 @@ def _noting_error(demo: str, errors: list[str]) -> Iterator[None]:
 @click.command()
 def demo() -> None:
     """Demonstrate leader failover under lock contention, deadlock detection, message redelivery
-    after a worker crash, and near-cache invalidation.
+    after a worker crash, and near-cache invalidation. The demo starts its own temporary cluster.
 
     Exits 0 if every guarantee held.
     """

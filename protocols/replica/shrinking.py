@@ -17,7 +17,10 @@ ROW_BYTES_MAX = 400
 
 
 def shrink_tables(control: Replica) -> None:
-    """Rebuild the sparse ones in place and in their order, so that no replica can tell."""
+    """Rebuild the sparse ones in place and in their order, so that no replica can tell.
+
+    It calls `release` on machines in use, so a built-in one of group 0 must return dicts and lists.
+    """
     own = [one for name, one in control.machines.items() if name not in control.hosting.guests]
     tables = [table for machine in own for table in hook(machine, MachineHooks.release)()]
     for table in (control.windows, *tables):

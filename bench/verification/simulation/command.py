@@ -108,8 +108,8 @@ def command(
     """Simulate a cluster under crashes, pauses, disk faults and network partitions.
 
     The production code runs in simulated time, and invariants are checked after every event. Then
-    the faults stop and the cluster must converge. Give --seed or --seeds. The same seed always
-    gives the same run.
+    the faults stop and the cluster must converge. Give --seed or --seeds. With the same options
+    and the same Python, a seed always gives the same run.
     """
     if (seed is None) == (seeds is None):
         raise click.UsageError("give --seed N or --seeds A..B")
