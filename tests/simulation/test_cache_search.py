@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -37,7 +38,8 @@ from support import safeguards_cache as removed
 pytestmark = pytest.mark.slow
 
 
-SECONDS = 120.0
+SECONDS = math.inf
+"""The bound on states ends a search, so that its result does not depend on the machine."""
 SMALL = {scenario.name: scenario for scenario in search.SMALL}
 
 
