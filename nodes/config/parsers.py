@@ -97,10 +97,7 @@ def grace_ms(text: str) -> float:
 
 
 def silence_s(text: str) -> float:
-    try:
-        value = parsing.duration(text, "s")
-    except ValueError:
-        value = math.nan
+    value = parsing.duration(text, "s")
     if not (value == 0 or 1 <= value < math.inf):
         raise ValueError("is not a time of at least a second, as in 300 or 5m, nor 0 for never")
     return value
