@@ -108,7 +108,7 @@ ID_MAX = 2**63 - 1
 OTHER_CAUSES = "other"
 NOT_A_CAUSE = (
     "'other' only counts the rarer causes. They get their own counts once the commoner ones are "
-    "gone; or list the dead letters page by page, and pass their ids"
+    "gone; or choose dead letters by their `failure`, and pass their ids"
 )
 
 P = ParamSpec("P")
