@@ -15,6 +15,7 @@ from .arguments import Duration, check_key, quote_name, to_seconds
 from .cache.requests import partitions, request_all
 from .codecs import Loads
 from .core.core import CONTROL_PLUGINS, Call
+from .core.partitions.write_order import ends_with_caller
 from .core.waits import WaitingCall
 from .errors import CoterieError, TooLarge, result_of
 from .locks.holdings import Holdings
@@ -36,7 +37,8 @@ async def call(
         raise ValueError(f"wait must be a duration, or None for no limit, not {wait!r}")
     channel.driver.state(Holdings)  # the request may set an event
     if not seconds and type(request) not in UNDO:
-        return result_of(await channel.request(Call(name, request, key=key)))
+        plain = Call(name, request, key=key)
+        return result_of(await channel.request(plain, cancel=ends_with_caller(plain)))
     waiting = WaitingCall(name=name, operation=request, key=key)
     if seconds:
         waiting.waits, waiting.ready = True, _ready(request)

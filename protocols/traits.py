@@ -143,8 +143,9 @@ def declare(
     - `prevalidated`: the client skips its check of the fields' types, so your code must check them.
       A node silently drops a request with a wrong type, and the calls batched with it.
     - `overwrites`: in a partitioned plugin, the (name, key) that an operation sets, where the key
-      "" means all keys. If the call raises `Indeterminate`, the operation is not resent, and is
-      never applied after that client's later operations that declare the same key.
+      "" means all keys. If the caller is cancelled or gets `Indeterminate`, the operation is not
+      resent, and is never applied after that client's later operations that declare the same key.
+      An operation with `undo` lacks this guarantee, because the client resends it for its result.
     - `removal`: an operation with `overwrites` deletes, so it is resent even if its caller gives
       up.
     """

@@ -22,6 +22,7 @@ from ...protocols.traits import UNDO
 from ...protocols.waiting import would_block
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate, Unavailable, unexpected
 from .core import CALLS_MAX, Core
+from .partitions.write_order import ends_with_caller
 from .plugin import Call, ClientPlugin, Deadlines, Environment
 from .policy import KEEPALIVE_S, LINGER_US, LONG_AGO, UNCOUNTED_BYTES_MAX
 
@@ -101,7 +102,10 @@ class Waits(ClientPlugin):
     def _finish(self, call: WaitingCall, result: object) -> None:
         self._pending.pop(call, None)
         self._core.complete(call, result)
+        attempt = call.attempt
         line, call.line, call.attempt = call.line, None, None
+        if attempt is not None and not attempt.completed and ends_with_caller(attempt):
+            self._core.cancel(attempt, self._clock())
         if line is not None:
             del line.calls[call]
             self._advance(line)

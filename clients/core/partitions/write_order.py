@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 
 from ....protocols.common.load import is_urgent
-from ....protocols.traits import OVERWRITES, REMOVALS
+from ....protocols.traits import OVERWRITES, REMOVALS, UNDO
 from ..records import Call, Partition
 
 KEYS_MAX = 1_000
@@ -33,6 +33,11 @@ def is_overwrite(call: Call) -> bool:
 
 def is_removal(call: Call) -> bool:
     return type(call.operation) in REMOVALS
+
+
+def ends_with_caller(call: Call) -> bool:
+    """Whether to cancel a call of `Client.call` when its caller leaves. `undo` needs the result."""
+    return call.key is not None and is_overwrite(call) and type(call.operation) not in UNDO
 
 
 def name_of(write: Call) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""A cache write that its caller has given up never overwrites the client's later one."""
+"""A write that its caller has given up never overwrites the client's later one."""
 
 import asyncio
 import random
@@ -6,15 +6,18 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.clients import plugin_calls
 from coterie.clients.cache.requests import request_all
 from coterie.clients.core.cache.plugin import CacheClientPlugin, WriteRequest
 from coterie.clients.core.core import Call
 from coterie.clients.core.partitions import write_order
 from coterie.clients.core.sending.outbox import UNRESERVED
+from coterie.clients.core.waits import Waits
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.messages import Clear, Configure, Delete, Owned, Set, WriteBack, Written
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import Failure, Query
+from coterie.protocols.traits import READY, UNDO
 
 from support.client_harness import ENDPOINTS
 from support.partition_harness import PartitionedCluster, TallyClient
@@ -364,3 +367,73 @@ def test_a_write_behind_cancelled_ones_leaves_their_silent_leader(is_replaced):
         assert type(later.result) is Written
     else:
         assert writer.core.needs.time_left_s(silent, writer.now) <= 2, "so a relay is tried"
+
+
+class Ready(Query, frozen=True):
+    linger_us: int = 0
+
+
+class Caller(Writer):
+    """The channel of `Client.call`. The cache's `Set` stands for a third party's operation."""
+
+    def __init__(self):
+        super().__init__()
+        self.waits = Waits(self.core, lambda: self.now, pytest.fail)
+        self.core.add_plugin(self.waits)
+        plugins = {"mesi": SimpleNamespace(placement="partitioned")}
+        self.driver = SimpleNamespace(third_party=plugins, state=id, now=lambda: self.now)
+
+    def call(self, value, wait):
+        """Return the suspended call. Closing it cancels it."""
+        running = plugin_calls.call(self, "mesi", Set("c", "k", value), wait=wait)
+        running.send(None)
+        self.exchange()
+        return running
+
+    async def request(self, call, cancel=False):
+        self.requested = call
+        self.handler = self.core if type(call) is Call else self.waits
+        self.handler.submit(call, self.now)
+        call.future = asyncio.sleep(0)
+        try:
+            await call.future
+        except BaseException:
+            if cancel:
+                self.cancel(call)
+            raise
+
+
+@pytest.fixture
+def caller(monkeypatch):
+    monkeypatch.setitem(READY, Set, lambda _: Ready())
+    return Caller()
+
+
+def assert_a_later_write_stays(caller):
+    assert caller.send(Set("c", "k", b"new"), key="c/k").result.done
+    caller.deliver_writes()
+    caller.recover()
+    assert caller.stored() == b"new"
+
+
+@pytest.mark.parametrize("wait", [0, 30])
+def test_a_cancelled_plugin_call_overwrites_no_later_write(caller, wait):
+    caller.call(b"old", wait).close()
+    assert_a_later_write_stays(caller)
+
+
+def test_a_plugin_call_whose_wait_has_ended_overwrites_no_later_write(caller):
+    running = caller.call(b"old", wait=0.1)
+    caller.pass_time(4.5)
+    assert isinstance(caller.requested.result, Indeterminate)
+    assert_a_later_write_stays(caller)
+    running.close()
+
+
+@pytest.mark.parametrize("wait", [0, 30])
+def test_a_cancelled_overwrite_with_an_undo_is_reversed(caller, wait, monkeypatch):
+    monkeypatch.setitem(UNDO, Set, lambda *_: Set("c", "k", b"undone"))
+    caller.call(b"old", wait).close()
+    caller.deliver_writes()
+    caller.recover()
+    assert caller.stored() == b"undone"
