@@ -35,6 +35,16 @@ OnFault: TypeAlias = Callable[[str, str, BaseException], object]
 """Gets the plugin, the method and the exception of a fault that does not stop the plugin."""
 
 
+def for_reading(moment: Moment) -> Moment:
+    """A copy of a replica's moment that does not identify the group's last writer."""
+    return Moment(
+        moment.number,
+        moment.time_us,
+        cluster_version=moment.cluster_version,
+        outage_us=moment.outage_us,
+    )
+
+
 class Installed:
     """A plugin's code on this node. Without a fingerprint, its edits are not checked."""
 
