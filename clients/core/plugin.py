@@ -110,8 +110,8 @@ class ClientPlugin:
         while `ClientPort.watch_leaders` is in force."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
-        """Handle a partition's new leader or term. It is not called for the leaders that the client
-        had found before it created this plugin."""
+        """Handle a partition's new leader or term. Before its first request, a plugin gets this
+        call for each leader that the client already knows."""
 
     def deadline(self) -> float | None:
         """Return when `on_deadline` is next due."""

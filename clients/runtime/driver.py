@@ -301,7 +301,7 @@ class Driver:
             endpoints = self.read_at or self.core.nodes.still_in_use()
             environment = Environment(self.now, self.host.warn, endpoints)
             found = self.plugins[kind.plugin] = kind.create(self.core, environment)
-            self.core.add_plugin(found)
+            self.core.add_plugin(found, self.now())
         return found
 
     async def request(self, call: Call, cancel: bool = False) -> Any:

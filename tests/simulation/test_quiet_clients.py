@@ -235,7 +235,7 @@ def test_a_client_renews_its_session_consumers_and_topics_in_one_turn():
     fleet = Fleet()
     worker = fleet.worker()
     topics = TopicClientPlugin(worker.core)
-    worker.core.add_plugin(topics)
+    worker.core.add_plugin(topics, worker.now())
     worker.call(Acquire("a"))
     fleet.wait(0.7)
     worker.get()

@@ -33,7 +33,7 @@ class User:
     def __init__(self, client, key="s"):
         self.client, self.key, self.warnings = client, key, []
         self.waits = Waits(client.core, client.now, self.warnings.append)
-        client.core.add_plugin(self.waits)
+        client.core.add_plugin(self.waits, client.now())
         client.core.set_codec(client.scenario.codec, [NAME])
 
     def pop(self, seconds=1e6):

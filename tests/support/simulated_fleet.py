@@ -24,7 +24,7 @@ class Worker(SteppedClient):
     def __init__(self, fleet, name, endpoints):
         super().__init__(fleet, name, list(endpoints or fleet.nodes))
         self.queues = QueueClientPlugin(self.core)
-        self.core.add_plugin(self.queues)
+        self.core.add_plugin(self.queues, self.now())
 
     def call(self, operation):
         call = self.submit("lock", operation, None, waits=True)

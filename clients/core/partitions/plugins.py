@@ -32,11 +32,14 @@ class PluginHost:
         self._in_flight: dict[int, tuple[ClientPlugin, int, float]] = {}
         """(plugin, leader's term, time sent) by sequence number."""
 
-    def add(self, plugin: ClientPlugin) -> None:
-        """Register a plugin. Raises ValueError if its name is taken."""
+    def add(self, plugin: ClientPlugin, now: float) -> None:
+        """Register a plugin and tell it the known leaders. A name in use raises ValueError."""
         if plugin.plugin in self.by_name:
             raise ValueError(f"{plugin.plugin!r} already has a client plugin")
         self.by_name[plugin.plugin] = plugin
+        for group in self._routes.groups.values():
+            if group.leader is not None:
+                plugin.on_leader(group.number, group.term, now)
 
     def needs_keepalives(self) -> bool:
         return any(True for plugin in self.running for _ in plugin.groups())

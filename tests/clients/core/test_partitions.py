@@ -687,7 +687,7 @@ def with_keepalives(
 ) -> tuple[TallyClient, RecordingPlugin]:
     client = TallyClient(cluster)
     watching = RecordingPlugin(client, groups)
-    client.core.add_plugin(watching)
+    client.core.add_plugin(watching, client.now)
     client.exchange()
     return client, watching
 
@@ -708,7 +708,21 @@ def test_a_plugin_sends_keepalives_to_its_partitions(cluster: PartitionedCluster
     client.pass_time(60.0)
     assert cluster.requests == [] and client.core.deadline() is None
     with pytest.raises(ValueError, match="client plugin"):
-        client.core.add_plugin(watching)
+        client.core.add_plugin(watching, client.now)
+
+
+def test_a_late_plugin_learns_the_known_leaders(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
+    cluster.lead(2, None)
+    client.get(1)
+    client.get(2)
+    watching = RecordingPlugin(client)
+    client.core.add_plugin(watching, client.now)
+    client.pass_time(1.0)
+    assert sorted(watching.leaders) == [(group, 1) for group in cluster.leaders if group != 2]
+    cluster.lead(2, ENDPOINTS[0])
+    client.pass_time(1.0)
+    assert watching.leaders[len(cluster.leaders) - 1 :] == [(2, 2)]
 
 
 def test_a_keepalive_wanted_soon_leaves_with_the_turn(cluster: PartitionedCluster) -> None:

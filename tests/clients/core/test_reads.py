@@ -57,7 +57,7 @@ class Reader:
         self.caches = CacheClientPlugin(
             self.core, lambda: self.now, given, random.Random(3), timeout
         )
-        self.core.add_plugin(self.caches)
+        self.core.add_plugin(self.caches, self.now)
         self.requested: list[tuple[str, list[int], list[str]]] = []
         self.done: list[Call] = []
 

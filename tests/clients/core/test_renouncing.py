@@ -18,7 +18,7 @@ def idle_client():
     client.get(1)  # It learns the leaders, which are about to be out of date.
     client.core.set_codec(CODEC, [])
     plugin = CacheClientPlugin(client.core, lambda: client.now, ENDPOINTS, random.Random(1), 5.0)
-    client.core.add_plugin(plugin)
+    client.core.add_plugin(plugin, client.now)
     plugin.open_lru("c", 10)
     return client
 

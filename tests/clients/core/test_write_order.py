@@ -35,7 +35,7 @@ class Writer(TallyClient):
             self.handler = CacheClientPlugin(
                 self.core, lambda: self.now, ENDPOINTS, random.Random(1), 2.0
             )
-            self.core.add_plugin(self.handler)
+            self.core.add_plugin(self.handler, self.now)
             self.handler.open_lru("c", 10)
         self.add(1)
         self.slow = True
@@ -379,7 +379,7 @@ class Caller(Writer):
     def __init__(self):
         super().__init__()
         self.waits = Waits(self.core, lambda: self.now, pytest.fail)
-        self.core.add_plugin(self.waits)
+        self.core.add_plugin(self.waits, self.now)
         plugins = {"mesi": SimpleNamespace(placement="partitioned")}
         self.driver = SimpleNamespace(third_party=plugins, state=id, now=lambda: self.now)
 

@@ -31,7 +31,7 @@ def start(process: Process) -> None:
             process.core.not_after_us = process.random.choice(NOT_AFTER_US)
             if process.core.not_after_us < max(NOT_AFTER_US):
                 process.checkers.with_short_requests.add(process.core.client)
-        process.core.add_plugin(plugin := TallyClientPlugin(process))
+        process.core.add_plugin(plugin := TallyClientPlugin(process), process.host.now())
         process.repeat(plugin.step, cancels=0.02)
 
 
