@@ -16,18 +16,33 @@ Timeout: TypeAlias = int | timedelta | None
 
 URL_SETTING = "CACHE_COTERIE_URL"
 _OTHER_LOCATIONS = ("CACHE_REDIS_", "CACHE_MEMCACHED_", "CACHE_DIR", "CACHE_ARGS", "CACHE_COTERIE")
+_REMOVE = "remove it, or move it into the config= of the cache that uses it"
+
+
+def _own_settings(config: Mapping[str, Any], app_config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a cache's settings without those of another backend that `app_config` selects.
+
+    Flask-Caching merges all of `app.config` into the settings of each cache.
+    """
+    if app_config.get("CACHE_TYPE") in (None, config.get("CACHE_TYPE")):
+        return config
+    return {
+        name: value
+        for name, value in config.items()
+        if name.startswith("CACHE_COTERIE") or value is not app_config.get(name)
+    }
 
 
 def _check_settings(config: Mapping[str, Any]) -> None:
     """Raise ValueError for a setting that would be ignored, such as one that separates sites."""
     if config.get("CACHE_SERIALIZER") is not None:
         raise ValueError(
-            "CoterieCache pickles its values, and cannot use CACHE_SERIALIZER; remove it"
+            f"CoterieCache pickles its values, and cannot use CACHE_SERIALIZER; {_REMOVE}"
         )
     for name, value in config.items():
         if name.startswith(_OTHER_LOCATIONS) and name != URL_SETTING and value:
             raise ValueError(
-                f"CoterieCache does not use {name}; remove it. {URL_SETTING} names the "
+                f"CoterieCache does not use {name}; {_REMOVE}. {URL_SETTING} names the "
                 "cluster, and its path separates sites as a Redis database does"
             )
 
@@ -60,7 +75,7 @@ class CoterieCache(BaseCache):
     def factory(
         cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
     ) -> CoterieCache:
-        _check_settings(config)
+        _check_settings(_own_settings(config, app.config))
         url = config.get(URL_SETTING)
         prefix = config.get("CACHE_KEY_PREFIX")
         return cls(url or "", **{"key_prefix": prefix or "", **kwargs})

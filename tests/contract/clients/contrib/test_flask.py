@@ -15,10 +15,10 @@ BACKEND = "coterie.clients.contrib.flask.CoterieCache"
 def make(cluster):
     name = uuid.uuid4().hex
 
-    def make(**config):
+    def make(app=None, **config):
         options = {"name": name, "timeout": 30, **config.pop("CACHE_OPTIONS", {})}
         config |= {"CACHE_COTERIE_URL": cluster.endpoints, "CACHE_OPTIONS": options}
-        return Cache(Flask(__name__), config={"CACHE_TYPE": BACKEND, **config})
+        return Cache(app or Flask(__name__), config={"CACHE_TYPE": BACKEND, **config})
 
     return make
 
@@ -54,21 +54,45 @@ def test_a_memoized_result_is_kept_until_it_is_deleted(make):
     assert square(2) == 4 and calls == [2, 3, 2]
 
 
-@pytest.mark.parametrize(
-    "setting",
-    [
-        {"CACHE_REDIS_DB": 2},
-        {"CACHE_REDIS_URL": "redis://127.0.0.1:1"},
-        {"CACHE_MEMCACHED_SERVERS": ["127.0.0.1:1"]},
-        {"CACHE_DIR": "pages"},
-        {"CACHE_ARGS": [1]},
-        {"CACHE_SERIALIZER": RedisSerializer},
-        {"CACHE_COTERIE_URI": "coterie://127.0.0.1:1"},
-    ],
-)
+OTHER_BACKENDS_SETTINGS = [
+    {"CACHE_REDIS_DB": 2},
+    {"CACHE_REDIS_URL": "redis://127.0.0.1:1"},
+    {"CACHE_MEMCACHED_SERVERS": ["127.0.0.1:1"]},
+    {"CACHE_DIR": "pages"},
+    {"CACHE_ARGS": [1]},
+    {"CACHE_SERIALIZER": RedisSerializer},
+]
+MISSPELT_URL = {"CACHE_COTERIE_URI": "coterie://127.0.0.1:1"}
+
+
+def app_with(**config):
+    app = Flask(__name__)
+    app.config.update(config)
+    return app
+
+
+@pytest.mark.parametrize("setting", [*OTHER_BACKENDS_SETTINGS, MISSPELT_URL], ids=min)
 def test_a_setting_that_would_be_ignored_is_refused(make, setting):
-    with pytest.raises(ValueError, match=min(setting)):
-        make(**setting)
+    for app, own in (
+        (app_with(), setting),
+        (app_with(CACHE_TYPE="RedisCache"), setting),
+        (app_with(**setting), {}),
+        (app_with(CACHE_TYPE=BACKEND, **setting), {}),
+    ):
+        with pytest.raises(ValueError, match=min(setting)):
+            make(app, **own)
+
+
+@pytest.mark.filterwarnings("ignore:CACHE_SERIALIZER is set")
+@pytest.mark.parametrize("setting", OTHER_BACKENDS_SETTINGS, ids=min)
+def test_the_settings_of_the_apps_other_backend_are_left_alone(make, setting):
+    cache = make(app_with(CACHE_TYPE="RedisCache", **setting))
+    assert cache.set("k", [1]) and cache.get("k") == [1]
+
+
+def test_a_misspelt_url_is_refused_beside_another_backend(make):
+    with pytest.raises(ValueError, match=min(MISSPELT_URL)):
+        make(app_with(CACHE_TYPE="RedisCache", **MISSPELT_URL))
 
 
 def test_the_default_cache_is_durable_and_has_a_size(make, client):
