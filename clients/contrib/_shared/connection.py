@@ -12,7 +12,7 @@ from ...locks.lock import AsyncLock
 from .breaker import Breaker, Probe
 from .names import valid_name
 from .site import PerUrl, Site
-from .urls import parse_url
+from .urls import parse_node_urls
 
 CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
 CACHE_OPTIONS = ("name", "durable", "near", "near_bytes", "max_bytes", "consistency")
@@ -96,18 +96,12 @@ def open_cache(
     for name in options:
         if name not in known:
             raise ValueError(f"unknown option {name.upper()}; use {', '.join(known).upper()}")
-    options, endpoints, prefix = dict(options), [], ""
     location = location if isinstance(location, str) else ";".join(location)
-    for part in map(str.strip, re.split(r";|,(?=\s*\w+://)", location)):
-        if part.startswith("coterie:"):
-            url = parse_url(part, ("keys",))
-            endpoints += url.endpoints
-            if prefix and url.prefix not in ("", prefix):
-                raise ValueError("the URLs have different namespaces; give all of them the same")
-            prefix, options = url.prefix or prefix, url.options | options
-        else:
-            endpoints.append(part)
-    if prefix:
-        options["name"] = prefix + options["name"]
+    parts = [part.strip() for part in re.split(r";|,(?=\s*\w+://)", location)]
+    url = parse_node_urls([part for part in parts if part.startswith("coterie:")])
+    endpoints = url.endpoints + [part for part in parts if not part.startswith("coterie:")]
+    options = {**url.options, **options}
+    if url.prefix:
+        options["name"] = url.prefix + options["name"]
     connection = open_connection(",".join(filter(None, endpoints)) or None, options)
     return connection.cache({name: options[name] for name in CACHE_OPTIONS if name in options})

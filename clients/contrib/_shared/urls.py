@@ -55,6 +55,11 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
     return Url(endpoints, prefix, options)
 
 
+def parse_node_urls(urls: Sequence[str]) -> Url:
+    """Parse the URLs of a cache or a channel layer as one. They must agree, and may be none."""
+    return parse_url(";".join(urls) or "coterie://", ("keys",))
+
+
 def _why_no_url(text: str) -> str:
     """Name the cause, but repeat little of the text, which may hold a password."""
     scheme, has_scheme, rest = text.partition("://")

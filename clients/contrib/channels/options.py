@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .._shared.urls import parse_url
+from .._shared.urls import parse_node_urls
 
 
 def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dict[str, Any]]:
-    """Return the endpoints, and a URL's namespace and options. Raises ValueError."""
+    """Return the endpoints, and the URLs' namespace and options. Raises ValueError."""
     endpoints: list[str] = []
-    namespace = ""
-    options: dict[str, Any] = {}
+    urls: list[str] = []
     for host in [hosts] if isinstance(hosts, str) else hosts or ():
         if isinstance(host, Mapping):
             if extra := sorted(host.keys() - {"address"}):
@@ -28,10 +27,8 @@ def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dic
         elif isinstance(host, str) and host.startswith("tcp://"):
             endpoints.append(host)
         elif isinstance(host, str) and host.startswith("coterie://"):
-            url = parse_url(host, ("keys",))
-            endpoints += url.endpoints
-            namespace = url.prefix or namespace
-            options |= url.options
+            urls.append(host)
         else:  # The value may hold a password.
             raise ValueError("hosts: give coterie://HOST:PORT, tcp://HOST:PORT or (HOST, PORT)")
-    return ",".join(endpoints) or None, namespace, options
+    url = parse_node_urls(urls)
+    return ",".join(url.endpoints + endpoints) or None, url.prefix, url.options

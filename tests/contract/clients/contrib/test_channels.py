@@ -156,6 +156,17 @@ def test_an_option_that_cannot_be_honoured_is_refused_by_name(options):
         ChannelLayer(**options)
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "text"),
+    [("/shop", "/blog", "different namespaces"), ("?keys=a", "?keys=b", "two values")],
+)
+def test_hosts_that_disagree_are_refused(first, second, text):
+    with pytest.raises(ValueError, match=text):
+        ChannelLayer(
+            [f"coterie://127.0.0.1:1{first}", {"address": f"coterie://127.0.0.1:2{second}"}]
+        )
+
+
 def test_an_empty_prefix_works(current_cluster):
     @run
     async def _():

@@ -391,6 +391,7 @@ def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
         ("", {"IGNORE_EXCEPTIONS": "no"}, "True or False"),
         ("", {"DURABLE": "no"}, "True or False"),
         ("coterie://127.0.0.1:1/shop;coterie://127.0.0.1:2/blog", {}, "different namespaces"),
+        (["coterie://127.0.0.1:1?keys=a", "coterie://127.0.0.1:2?keys=b"], {}, "two values"),
         ("redis://127.0.0.1:1/0", {}, "redis"),
         ("coterie://127.0.0.1:1?db=1", {}, "'db'"),
         ("coterie://:secret@127.0.0.1:1", {}, "URL like"),
