@@ -72,7 +72,7 @@ async def line_states(
                 home = {
                     "node": response.node,
                     "term": response.term,
-                    "holders": list(response.holders),
+                    "holders": dict(zip(response.holders, response.states, strict=True)),
                     "writing": response.writing,
                 }
     return dict(sorted(states.items())), home

@@ -248,8 +248,8 @@ def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str,
 def trace(name: str, key: str, seconds: float, as_json: bool) -> None:
     """Poll the MESI state of KEY in every node and near cache, and print the changes.
 
-    A near cache is shown as E if it is the only holder, and otherwise as S. That is so even if it
-    has changed or evicted its copy.
+    A near cache is shown in the state that the key's home has granted it, even if it has since
+    evicted its copy. The home reports at most 100 holders.
     """
     began = time.monotonic()
     with connected() as client:
@@ -273,10 +273,9 @@ class Tracer:
         """Print a line if anything has changed."""
         states, home = self._cache._states(self._key)
         writing = bool(home.get("writing"))
-        near = [holder for holder in home.get("holders", ()) if holder.isdigit()]
-        for holder in near:
-            sole = len(home["holders"]) == 1
-            states[f"near {int(holder) & 0xFFFF:04x}"] = "E" if sole else "S"
+        for holder, state in home.get("holders", {}).items():
+            if holder.isdigit():  # Nodes have reported their own states.
+                states[f"near {int(holder) & 0xFFFF:04x}"] = state
         if writing and home["node"] in states:
             states[home["node"]] = "M"
         if states == self._seen:
