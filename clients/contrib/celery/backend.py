@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -31,7 +31,7 @@ from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full, TooLarge
 from .._shared.large_values import check_size
 from .cluster import cluster_at, stored_name
-from .deferred import CHORDS, RESULTS, Deferred, name_for_site
+from .deferred import CHORDS, RESULTS, Deferred, broker_identity, name_for_site
 from .options import refuse_slips, require_encryption
 from .results import packed_bodies, parents
 from .results.chords import Chord
@@ -91,7 +91,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(app, url=url or "coterie://", **options)
         cluster = cluster_at(self.url)
         require_encryption("redis_backend_use_ssl", app.conf.get("redis_backend_use_ssl"), cluster)
-        refuse_slips(app.conf.result_backend_transport_options or {})
+        transport_options = app.conf.result_backend_transport_options or {}
+        refuse_slips(transport_options)
         cache = cluster.cache("results")
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self.failure_expires = (
@@ -99,14 +100,23 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
-        self.deferred_results = Deferred(cluster, name_for_site(RESULTS, app.conf))
-        self.deferred_chords = Deferred(cluster, name_for_site(CHORDS, app.conf))
+        self._keyprefix = transport_options.get("global_keyprefix") or ""
+        self.deferred_results = Deferred(cluster, name_for_site(RESULTS, self._keyprefix))
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
         self._reader = Store(cache, Retries(app.conf, always=False, limit=None))
         self._custom_set = type(self).set is not Backend.set
         """A subclass that encodes values in `set` and `get` must see each result and group."""
+
+    @cached_property
+    def deferred_chords(self) -> Deferred:
+        """The queue of chords' refused writes. It depends on the broker, which gets their bodies.
+
+        It is lazy, because a process that only reads results may lack the broker's library.
+        """
+        name = name_for_site(CHORDS, self._keyprefix, *broker_identity(self.app))
+        return Deferred(self._cluster, name)
 
     def __reduce__(self) -> Any:
         return super().__reduce__((), {"url": self.url, "expires": self.expires})

@@ -38,6 +38,8 @@ logger = logging.getLogger("coterie.celery")
 TASKS = "celery.deferred.tasks"
 CHORDS = "celery.deferred.chords"
 RESULTS = "celery.deferred.results"
+PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
+"""The transport options that separate sites on Redis, and on SQS."""
 TTL_MAX_S = LATER_MAX_US / 1e6
 PAUSE_S = 0.2
 """After each write that is refused again."""
@@ -47,19 +49,30 @@ DELAY_MAX_S = 30
 """A write waits a second longer after each refusal, up to this time."""
 
 
-def name_for_site(name: str, conf: Any) -> str:
-    """Return the name of a result backend's queue, which differs for each `global_keyprefix`.
+def name_for_site(name: str, *site: str) -> str:
+    """Return the name of a result backend's queue, which differs for each `site`.
 
-    A worker repeats a write with its own prefixes: the backend's for keys, and the broker's for a
-    chord's body. Their digest goes last, because permissions name the start of the queue's name.
+    A worker repeats a write with its own settings, so `site` has all that decide where it goes.
+    Their digest goes last, because permissions name the start of the queue's name.
     """
-    prefixes = [
-        (options or {}).get("global_keyprefix") or ""
-        for options in (conf.broker_transport_options, conf.result_backend_transport_options)
-    ]
-    if not any(prefixes):
+    if not any(site):
         return name
-    return f"{name}.{hashlib.sha256(json.dumps(prefixes).encode()).hexdigest()[:16]}"
+    return f"{name}.{hashlib.sha256(json.dumps(site).encode()).hexdigest()[:16]}"
+
+
+def broker_identity(app: Any) -> list[str]:
+    """Return what tells an app's broker from other sites', without connecting.
+
+    It has no host or password: a change of those would strand the writes that wait.
+    """
+    with app.connection_for_write() as connection:
+        transport, options = connection.transport, connection.transport_options
+        kind, vhost = transport.driver_type, str(connection.virtual_host)
+        if kind == "coterie":
+            return [kind, transport.site().prefix]
+        if kind == "redis" and vhost == "/":  # The URL names no database.
+            vhost = "0"
+        return [kind, vhost, *(options.get(name) or "" for name in PREFIX_OPTIONS)]
 
 
 class Deferred:

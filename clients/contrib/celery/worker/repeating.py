@@ -28,9 +28,14 @@ class Repeating(bootsteps.StartStopStep):  # type: ignore[misc]
             if isinstance(connection.transport, Transport):
                 self._run(Deferred(connection.transport.site(), TASKS), partial(_send, app))
         backends = (task.backend for task in app.tasks.values())
-        for backend in {one.url: one for one in backends if isinstance(one, Backend)}.values():
-            self._run(backend.deferred_results, backend.store_deferred)
-            self._run(backend.deferred_chords, backend.store_deferred)
+        queues = {
+            (backend.url, deferred.queue.name): (deferred, backend.store_deferred)
+            for backend in backends
+            if isinstance(backend, Backend)
+            for deferred in (backend.deferred_results, backend.deferred_chords)
+        }
+        for deferred, write in queues.values():
+            self._run(deferred, write)
 
     def _run(self, deferred: Deferred, write: Any) -> None:
         run = partial(deferred.repeat_until, self._stopped, write)

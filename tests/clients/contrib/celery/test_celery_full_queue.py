@@ -5,6 +5,7 @@ import secrets
 import threading
 import uuid
 from functools import partial, partialmethod
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chord, group, states
@@ -349,11 +350,14 @@ def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
     assert additions.OPTION not in body.properties
 
 
-@pytest.mark.parametrize("setting", ["broker", "result_backend"])
-def test_a_site_with_another_keyprefix_repeats_no_write(worker, monkeypatch, setting):
-    url, option = worker.app.backend.url, f"{setting}_transport_options"
+@pytest.mark.parametrize("differs_by", ["namespace", "broker", "result_backend"])
+def test_another_site_repeats_no_write_of_a_chord(worker, monkeypatch, differs_by):
+    url = worker.app.backend.url
     other = Celery(broker=url, backend=url, set_as_current=False)
-    other.conf[option] = {"global_keyprefix": "other."}
+    if differs_by == "namespace":
+        other.conf.broker_url = f"{url}-other"
+    else:
+        other.conf[f"{differs_by}_transport_options"] = {"global_keyprefix": "other."}
     [part] = chord([worker.first.s()], worker.first.s())().parent
     with full_caches(monkeypatch):
         worker.run_first()
@@ -364,21 +368,60 @@ def test_a_site_with_another_keyprefix_repeats_no_write(worker, monkeypatch, set
     assert worker.sent() == [[[None]]]
 
 
-def test_each_pair_of_keyprefixes_has_its_own_queues_under_the_documented_name(
-    cluster, monkeypatch
-):
-    names = []
-    for broker, backend in [("", ""), ("a.", ""), ("", "a."), ("a.", "a."), ("a.", "b.")]:
-        site = Site(
-            cluster,
-            monkeypatch,
-            broker_transport_options={"global_keyprefix": broker},
-            result_backend_transport_options={"global_keyprefix": backend},
-        ).app.backend
-        for writes in (site.deferred_results, site.deferred_chords):
-            names.append(writes.queue.name.removeprefix(cluster_at(site.url).prefix))
-    assert len(set(names)) == len(names)
-    assert all(name.startswith("celery.deferred.") for name in names)
+@pytest.fixture
+def backend_of(cluster):
+    """Makes backends that share a URL. None of them connects to its broker."""
+    url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
+
+    def make(broker, broker_prefix="", backend_prefix=""):
+        app = Celery(broker=broker.format(site=url), backend=url, set_as_current=False)
+        app.conf.broker_transport_options = {"global_keyprefix": broker_prefix}
+        app.conf.result_backend_transport_options = {"global_keyprefix": backend_prefix}
+        return app.backend
+
+    return make
+
+
+def test_each_site_has_its_own_queue_for_chords_under_the_documented_name(backend_of):
+    brokers = ["{site}", "{site}-b", "redis://h/0", "redis://h/1", "amqp://h//", "amqp://h/1"]
+    backends = [
+        backend_of(broker, broker_prefix, backend_prefix)
+        for broker in brokers
+        for broker_prefix in ("", "a.")
+        for backend_prefix in ("", "a.")
+    ]
+    chords = {one.deferred_chords.queue.name for one in backends}
+    results = {one.deferred_results.queue.name for one in backends}
+    assert (len(chords), len(results)) == (len(backends), 2)
+    start = f"{cluster_at(backends[0].url).prefix}celery.deferred."
+    assert all(name.startswith(start) for name in chords | results)
+
+
+@pytest.mark.parametrize(
+    "brokers",
+    [
+        ("{site}", "{site}?lease=30", "{site};{site}"),
+        ("redis://old", "redis://:secret@new:6380/0", "sentinel://a/0;sentinel://b/0"),
+        ("amqp://old/shop", "pyamqp://user:secret@new:5673/shop"),
+    ],
+)
+def test_the_queue_for_chords_outlasts_the_brokers_address(backend_of, brokers):
+    assert len({backend_of(broker).deferred_chords.queue.name for broker in brokers}) == 1
+
+
+def test_a_worker_polls_each_queue_of_its_tasks_backends_once(backend_of, monkeypatch):
+    backends = [backend_of("{site}", backend_prefix=prefix) for prefix in ("", "a.", "a.")]
+    app, polled = backends[0].app, []
+    for number, backend in enumerate(backends):
+        app.task(name=str(number), backend=backend, shared=False, lazy=False)(add_two)
+    parent = SimpleNamespace(app=app)
+    step = repeating.Repeating(parent)
+    monkeypatch.setattr(step, "_run", lambda writes, _: polled.append(writes.queue.name))
+    step.start(parent)
+    queues = [deferred.Deferred(cluster_at(app.backend.url), deferred.TASKS)]
+    for backend in backends[:2]:
+        queues += [backend.deferred_results, backend.deferred_chords]
+    assert sorted(polled) == sorted(one.queue.name for one in queues)
 
 
 def test_only_a_worker_defers_a_result(cluster, monkeypatch):
@@ -405,7 +448,7 @@ def test_a_large_result_its_chord_and_a_large_task_are_deferred(worker, monkeypa
     names = {queue["name"].removeprefix(site.prefix) for queue in site.client.queues()}
     assert {name for name in names if name.startswith("celery.deferred.")} == {
         deferred.TASKS,
-        deferred.CHORDS,
+        backend.deferred_chords.queue.name.removeprefix(site.prefix),
         deferred.RESULTS,
     }
 
