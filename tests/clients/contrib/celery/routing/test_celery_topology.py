@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import Celery
 from kombu import Connection, Exchange, Queue
+from kombu.common import Broadcast
 
 from coterie.clients.cache.cache import Cache
 from coterie.clients.contrib.celery.broker import bare_names
@@ -347,6 +348,27 @@ def test_an_unused_queue_keeps_only_tasks(connection, view, name, options, is_ke
     expire_leases(connection)
     sweep(view)
     assert not view.queue(name) and not stored.delete()
+
+
+@pytest.mark.parametrize(
+    ("queue", "is_kept"),
+    [
+        (Broadcast("all"), False),
+        (Broadcast("all", queue="x", unique=True), False),
+        (Broadcast("all", exchange=Exchange("x", "topic")), False),
+        (Broadcast("all", queue="x"), True),
+        (Queue(f"job.{uuid.uuid4()}", Exchange("x"), auto_delete=True), True),
+    ],
+    ids=["plain", "unique", "topic", "fixed name", "one job's"],
+)
+def test_a_dead_workers_broadcast_queue_is_deleted_with_its_tasks(connection, view, queue, is_kept):
+    with connection.clone() as owner:
+        queue(owner).declare()
+        send_task(owner, queue.name)
+        expire_leases(owner)
+    sweep(view)
+    assert connection.transport.cluster.queue(queue.name).qsize() == is_kept
+    assert bool(view.queue(queue.name)) == is_kept
 
 
 def test_a_task_that_arrives_during_the_sweep_stays(connection, view, monkeypatch):
