@@ -16,6 +16,7 @@ from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of, remaining_delay_s
 from .listener import Listener
+from .retries import DelayRemover
 from .tasks import DELAY_IS_GIVEN, Task
 
 
@@ -94,6 +95,7 @@ class CoterieBroker(AsyncBroker):
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:
             self.middlewares.insert(0, self._watcher)
+            self.add_middlewares(DelayRemover())
         if self.is_worker_process:
             worker_brokers.add(self)
         self._site = self._site or Site(self._url)

@@ -290,6 +290,38 @@ def test_a_decorators_delay_holds_if_no_middleware_reads_it(broker, queue):
     assert queue.stats()["delayed"] == 2
 
 
+class OwnBackOff(SimpleRetryMiddleware):
+    async def on_error(self, message, result, exception):
+        message.labels["delay"] = 600
+        await super().on_error(message, result, exception)
+
+
+@pytest.mark.parametrize(
+    ("middleware", "declared", "retry_waits"),
+    [
+        (SimpleRetryMiddleware, {}, False),
+        (SimpleRetryMiddleware, {"delay": 15}, True),
+        (SmartRetryMiddleware, {}, True),
+        (OwnBackOff, {}, True),
+    ],
+)
+def test_a_retry_waits_only_for_a_back_off(broker, queue, middleware, declared, retry_waits):
+    broker.add_middlewares(middleware())
+    task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, **declared)
+    send(broker, task, delay=600)
+    queue.reschedule([one.id for one in queue.delayed()], delay=0)
+
+    def waits():
+        return any(one.due_at > time.time() + 300 for one in queue.delayed())
+
+    async def main():
+        async with working(broker):
+            await eventually(lambda: waits() or queue.stats()["dead"], "the retries")
+
+    asyncio.run(main())
+    assert waits() == retry_waits
+
+
 @pytest.mark.parametrize("ttl", [0, "3M", "1w"])
 def test_a_ttl_that_would_lose_each_result_is_refused_at_once(url, ttl):
     with pytest.raises((TypeError, ValueError), match=str(ttl)):
