@@ -11,6 +11,8 @@ from limits.errors import ConfigurationError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
+import coterie.clients.contrib.limits  # noqa: F401 (registers the scheme)
+
 from support.processes import until
 
 every_window = pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
