@@ -22,6 +22,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 from ....protocols.queue.bounds import BODY_BYTES_MAX, LATER_MAX_US
 from ...errors import CoterieError, Empty, Full
@@ -70,8 +71,8 @@ def broker_identity(app: Any) -> list[str]:
         kind, vhost = transport.driver_type, str(connection.virtual_host)
         if kind == "coterie":
             return [kind, transport.site().prefix]
-        if kind == "redis" and vhost == "/":  # The URL names no database.
-            vhost = "0"
+        if kind == "redis" and vhost == "/":  # A socket's URL has the database in its query.
+            vhost = dict(parse_qsl(urlsplit(connection.hostname).query)).get("virtual_host", "0")
         return [kind, vhost, *(options.get(name) or "" for name in PREFIX_OPTIONS)]
 
 

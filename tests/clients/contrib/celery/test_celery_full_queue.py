@@ -384,6 +384,7 @@ def backend_of(cluster):
 
 def test_each_site_has_its_own_queue_for_chords_under_the_documented_name(backend_of):
     brokers = ["{site}", "{site}-b", "redis://h/0", "redis://h/1", "amqp://h//", "amqp://h/1"]
+    brokers += [f"redis+socket:///redis.sock?virtual_host={database}" for database in (2, 3)]
     backends = [
         backend_of(broker, broker_prefix, backend_prefix)
         for broker in brokers

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Celery
-from kombu import Connection, Exchange, Queue
+from kombu import Connection, Exchange, Queue, binding
 from kombu.common import Broadcast
 
 from coterie.clients.cache.cache import Cache
@@ -350,6 +350,9 @@ def test_an_unused_queue_keeps_only_tasks(connection, view, name, options, is_ke
     assert not view.queue(name) and not stored.delete()
 
 
+DIRECT_AND_FANOUT = [binding(Exchange("x"), "tenant"), binding(Exchange("all", "fanout"))]
+
+
 @pytest.mark.parametrize(
     ("queue", "is_kept"),
     [
@@ -358,8 +361,9 @@ def test_an_unused_queue_keeps_only_tasks(connection, view, name, options, is_ke
         (Broadcast("all", exchange=Exchange("x", "topic")), False),
         (Broadcast("all", queue="x"), True),
         (Queue(f"job.{uuid.uuid4()}", Exchange("x"), auto_delete=True), True),
+        (Queue(f"tenant.{uuid.uuid4()}", bindings=DIRECT_AND_FANOUT, auto_delete=True), True),
     ],
-    ids=["plain", "unique", "topic", "fixed name", "one job's"],
+    ids=["plain", "unique", "topic", "fixed name", "one job's", "also direct"],
 )
 def test_a_dead_workers_broadcast_queue_is_deleted_with_its_tasks(connection, view, queue, is_kept):
     with connection.clone() as owner:
