@@ -7,13 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskiq import (
-    SimpleRetryMiddleware,
-    SmartRetryMiddleware,
-    TaskiqMessage,
-    TaskiqMiddleware,
-    TaskiqResult,
-)
+from taskiq import SimpleRetryMiddleware, TaskiqMessage, TaskiqMiddleware, TaskiqResult
 
 
 class DelayRemover(TaskiqMiddleware):
@@ -26,9 +20,7 @@ class DelayRemover(TaskiqMiddleware):
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
         task = self.broker.find_task(message.task_name)
-        has_back_off = self._has(SmartRetryMiddleware) or (task and "delay" in task.labels)
-        if self._has(SimpleRetryMiddleware) and not has_back_off:
+        # A subclass with its own `on_error` may read the label as its back-off.
+        handlers = [type(middleware).on_error for middleware in self.broker.middlewares]
+        if SimpleRetryMiddleware.on_error in handlers and not (task and "delay" in task.labels):
             message.labels.pop("delay", None)
-
-    def _has(self, kind: type[TaskiqMiddleware]) -> bool:
-        return any(isinstance(one, kind) for one in self.broker.middlewares)

@@ -290,6 +290,12 @@ def test_a_decorators_delay_holds_if_no_middleware_reads_it(broker, queue):
     assert queue.stats()["delayed"] == 2
 
 
+class GrowingBackOff(SimpleRetryMiddleware):
+    async def on_error(self, message, result, exception):
+        message.labels["delay"] = message.labels.get("delay", 0) * 2
+        await super().on_error(message, result, exception)
+
+
 class OwnBackOff(SimpleRetryMiddleware):
     async def on_error(self, message, result, exception):
         message.labels["delay"] = 600
@@ -303,6 +309,7 @@ class OwnBackOff(SimpleRetryMiddleware):
         (SimpleRetryMiddleware, {"delay": 15}, True),
         (SmartRetryMiddleware, {}, True),
         (OwnBackOff, {}, True),
+        (GrowingBackOff, {}, True),
     ],
 )
 def test_a_retry_waits_only_for_a_back_off(broker, queue, middleware, declared, retry_waits):
