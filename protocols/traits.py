@@ -146,8 +146,8 @@ def declare(
       "" means all keys. If the caller is cancelled or gets `Indeterminate`, the operation is not
       resent, and is never applied after that client's later operations that declare the same key.
       An operation with `undo` lacks this guarantee, because the client resends it for its result.
-    - `removal`: an operation with `overwrites` deletes, so it is resent even if its caller gives
-      up.
+    - `removal`: an operation with `overwrites` deletes, so once it has been sent, it is resent
+      even if its caller gives up.
     """
     traits: list[tuple[dict[type[Any], Any], object]] = [
         (PERMISSIONS, permission),
