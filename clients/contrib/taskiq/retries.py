@@ -7,7 +7,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskiq import SimpleRetryMiddleware, TaskiqMessage, TaskiqMiddleware, TaskiqResult
+from taskiq import (
+    SimpleRetryMiddleware,
+    SmartRetryMiddleware,
+    TaskiqMessage,
+    TaskiqMiddleware,
+    TaskiqResult,
+)
 
 
 class DelayRemover(TaskiqMiddleware):
@@ -20,7 +26,11 @@ class DelayRemover(TaskiqMiddleware):
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
         task = self.broker.find_task(message.task_name)
-        # A subclass with its own `on_error` may read the label as its back-off.
-        handlers = [type(middleware).on_error for middleware in self.broker.middlewares]
-        if SimpleRetryMiddleware.on_error in handlers and not (task and "delay" in task.labels):
+        # Any other retry middleware may read the label as its back-off.
+        retries = {
+            type(middleware).on_error
+            for middleware in self.broker.middlewares
+            if isinstance(middleware, SimpleRetryMiddleware | SmartRetryMiddleware)
+        }
+        if retries == {SimpleRetryMiddleware.on_error} and not (task and "delay" in task.labels):
             message.labels.pop("delay", None)

@@ -303,17 +303,18 @@ class OwnBackOff(SimpleRetryMiddleware):
 
 
 @pytest.mark.parametrize(
-    ("middleware", "declared", "retry_waits"),
+    ("middlewares", "declared", "retry_waits"),
     [
-        (SimpleRetryMiddleware, {}, False),
-        (SimpleRetryMiddleware, {"delay": 15}, True),
-        (SmartRetryMiddleware, {}, True),
-        (OwnBackOff, {}, True),
-        (GrowingBackOff, {}, True),
+        ([SimpleRetryMiddleware()], {}, False),
+        ([SimpleRetryMiddleware()], {"delay": 15}, True),
+        ([SmartRetryMiddleware()], {}, True),
+        ([SimpleRetryMiddleware(types_of_exceptions=[KeyError]), SmartRetryMiddleware()], {}, True),
+        ([OwnBackOff()], {}, True),
+        ([GrowingBackOff()], {}, True),
     ],
 )
-def test_a_retry_waits_only_for_a_back_off(broker, queue, middleware, declared, retry_waits):
-    broker.add_middlewares(middleware())
+def test_a_retry_waits_only_for_a_back_off(broker, queue, middlewares, declared, retry_waits):
+    broker.add_middlewares(*middlewares)
     task = broker.register_task(lambda: 1 / 0, "task", retry_on_error=True, **declared)
     send(broker, task, delay=600)
     queue.reschedule([one.id for one in queue.delayed()], delay=0)
