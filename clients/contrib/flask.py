@@ -29,6 +29,7 @@ def _own_settings(config: Mapping[str, Any], app_config: Mapping[str, Any]) -> M
     return {
         name: value
         for name, value in config.items()
+        if name.startswith("CACHE_")
         if name.startswith("CACHE_COTERIE") or value != app_config.get(name)
     }
 

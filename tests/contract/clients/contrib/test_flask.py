@@ -90,6 +90,14 @@ def test_the_settings_of_the_apps_other_backend_are_left_alone(make, setting):
     assert cache.set("k", [1]) and cache.get("k") == [1]
 
 
+def test_no_unrelated_setting_is_compared(make):
+    class Array:
+        def __ne__(self, other):
+            raise ValueError("the truth value is ambiguous")
+
+    assert make(app_with(CACHE_TYPE="RedisCache", WEIGHTS=Array())).set("k", 1)
+
+
 def test_a_misspelt_url_is_refused_beside_another_backend(make):
     with pytest.raises(ValueError, match=min(MISSPELT_URL)):
         make(app_with(CACHE_TYPE="RedisCache", **MISSPELT_URL))
