@@ -20,9 +20,10 @@ _REMOVE = "remove it, or move it into the config= of the cache that uses it"
 
 
 def _own_settings(config: Mapping[str, Any], app_config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a cache's settings without those of another backend that `app_config` selects.
+    """Return the settings in `config` that are meant for this cache.
 
-    Flask-Caching merges all of `app.config` into the settings of each cache.
+    Flask-Caching merges all of `app.config` into the settings of each cache. If `CACHE_TYPE` there
+    names another backend, such as Redis, the merged settings belong to that backend.
     """
     if app_config.get("CACHE_TYPE") in (None, config.get("CACHE_TYPE")):
         return config

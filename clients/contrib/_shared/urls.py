@@ -56,7 +56,7 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
 
 
 def parse_node_urls(urls: Sequence[str]) -> Url:
-    """Parse the URLs of a cache or a channel layer as one. They must agree, and may be none."""
+    """Merge zero or more URLs into one. Raises ValueError if their namespaces or `keys` differ."""
     return parse_url(";".join(urls) or "coterie://", ("keys",))
 
 

@@ -111,8 +111,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @cached_property
     def deferred_chords(self) -> Deferred:
-        """The queue of chords' refused writes. It depends on the broker, which gets their bodies.
+        """The queue in which a chord's writes wait while the cache is full.
 
+        Each broker has its own, because the worker that repeats a write may send the chord's body.
         It is lazy, because a process that only reads results may lack the broker's library.
         """
         name = name_for_site(CHORDS, self._keyprefix, *broker_identity(self.app))

@@ -51,10 +51,10 @@ DELAY_MAX_S = 30
 
 
 def name_for_site(name: str, *site: str) -> str:
-    """Return the name of a result backend's queue, which differs for each `site`.
+    """Return the queue name `name`, followed by a digest of the settings in `site` if any is set.
 
-    A worker repeats a write with its own settings, so `site` has all that decide where it goes.
-    Their digest goes last, because permissions name the start of the queue's name.
+    A worker repeats a write with its own settings, so sites that differ in them need separate
+    queues. The digest goes last, because permissions match the start of a queue's name.
     """
     if not any(site):
         return name
@@ -62,9 +62,10 @@ def name_for_site(name: str, *site: str) -> str:
 
 
 def broker_identity(app: Any) -> list[str]:
-    """Return what tells an app's broker from other sites', without connecting.
+    """Return the kind of an app's broker, its database or vhost, and the prefixes of its queues.
 
-    It has no host or password: a change of those would strand the writes that wait.
+    It makes no connection. It leaves out hosts and passwords, because a change of those would
+    rename the queue in which deferred writes wait.
     """
     with app.connection_for_write() as connection:
         transport, options = connection.transport, connection.transport_options

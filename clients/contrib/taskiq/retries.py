@@ -17,7 +17,7 @@ from taskiq import (
 
 
 class DelayRemover(TaskiqMiddleware):
-    """Removes a failed task's `delay`, unless it is a back-off.
+    """Removes the sender's `delay` label from a failed task, so that its retry starts at once.
 
     It must be the last middleware, because taskiq calls `on_error` in reverse order.
     """

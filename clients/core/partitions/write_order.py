@@ -36,7 +36,11 @@ def is_removal(call: Call) -> bool:
 
 
 def ends_with_caller(call: Call) -> bool:
-    """Whether to cancel a call of `Client.call` when its caller leaves. `undo` needs the result."""
+    """Whether the client gives up a plugin's operation once its caller stops waiting.
+
+    It gives up an overwrite, which could otherwise land after a later write. It keeps sending one
+    that declares `undo`, because it needs the result to build the reverse operation.
+    """
     return call.key is not None and is_overwrite(call) and type(call.operation) not in UNDO
 
 
