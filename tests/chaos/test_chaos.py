@@ -342,6 +342,15 @@ def test_a_signal_ends_it_in_the_middle_of_a_long_fault(tmp_path, number):
     assert (tmp_path / "output").read_bytes().endswith(STOPPING)
 
 
+def test_the_data_directory_may_be_relative_and_new(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.02, "--nodes", 1, "--seed", 1, "--workload", "fence",
+        "--clients", 1, "--faults", "pause-client", "--secure", "--data", "new/data",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert Path(report["on_disk"]) == tmp_path / "new/data"
+
+
 def test_wrong_names_are_refused(tmp_path: Path) -> None:
     ran = coterie("chaos", "--faults", "earthquake", cwd=tmp_path)
     assert ran.returncode == 64

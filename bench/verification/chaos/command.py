@@ -198,6 +198,9 @@ def chaos(
         seed = random.SystemRandom().randrange(1_000_000)
     nodes = nodes or (5 if one_dead else 3)
     _refuse_other_modes_flags(strict=strict or one_dead, full_site=full_site)
+    if data is not None:
+        data = data.absolute()  # The nodes have another working directory.
+        data.mkdir(parents=True, exist_ok=True)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
     if full_site:

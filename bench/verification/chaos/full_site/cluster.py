@@ -100,9 +100,7 @@ class CappedCluster(ObservedCluster):
         return [(row["used"], row["most"]) for row in rows if row["limit"] == MEMORY.name]
 
     def _new_launch(self) -> Launcher:
-        if self._parent is not None:
-            self._parent.mkdir(parents=True, exist_ok=True)
-        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self._parent)).absolute()
+        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self._parent))
         plans = [self._next_plan(number) for number in range(1, self._nodes + 1)]
         program = ("-c", CAP, str(self._cap_bytes), *NODE)
         env = {**self._env, "PYTHONPATH": records.install(directory / "plugins")}

@@ -64,8 +64,6 @@ class StrictCluster(ObservedCluster):
                 raise Broken(f"the key of {self.name(index)} works after its removal")
 
     def _new_launch(self) -> Launcher:
-        if self._parent is not None:
-            self._parent.mkdir(parents=True, exist_ok=True)
-        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self._parent)).absolute()
+        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self._parent))
         plans = [self._next_plan(number) for number in range(1, self._nodes + 1)]
         return Launcher(plans, directory, env=self._env, remove=True)
