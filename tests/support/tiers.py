@@ -68,6 +68,8 @@ COUNT_AS_SLOW = """
 
 RUN_APART = """
     chaos/test_full_site.py chaos/test_strict.py docker/test_compose.py docker/test_systemd.py
+    chaos/test_chaos.py::test_histories_recorded_under_faults_are_valid
+    chaos/test_chaos.py::test_every_workload_makes_progress_before_an_upgrade
     clients/contrib/django_tasks/ clients/contrib/*/workers/*django
 """
 """Slow tests that need quiet cores or another environment. `--part` leaves them out, and their
