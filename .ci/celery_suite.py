@@ -80,6 +80,8 @@ def adapt_tests(closed_port):
     # Three rely on reruns: one sleeps for longer than its limit, and two wait 10 ms for a log.
     rewrite(r"timeout\(20\)(?=\n.*\n.*test_revoked_by_headers_complex_canvas)", "timeout(120)")
     rewrite(r"(wait for logs from worker\n +time.sleep)\(\.01\)", r"\1(1)")
+    # One waits for the first of 42 errbacks, and then expects all others at once.
+    rewrite(r"timeout=TIMEOUT if i == 0 else 0", "timeout=TIMEOUT")
     # Two tests need a server that is down, and name addresses that could be somebody's.
     rewrite(r"foobar:1234\b", f"127.0.0.1:{closed_port}")
     rewrite(r"localhost:1\b", f"127.0.0.1:{closed_port}")
