@@ -92,8 +92,11 @@ class DirectRequests:
         )
 
     def encode(self, attempt: Attempt) -> bytes:
-        """Return the frame, or b"" if the operation is invalid. The core then reports why."""
+        """Return the frame, or b"" if the operation is invalid or too new for the node. The core
+        then reports why."""
         outbox, operation, sequence = self.outbox, attempt.operation, attempt.sequence
+        if outbox.version_failure(attempt.endpoint, attempt.call.plugin, operation):
+            return b""
         session = attempt.session.number if attempt.session else 0
         try:
             frame = outbox.codec.encode_request(
@@ -105,9 +108,11 @@ class DirectRequests:
         except UNSENDABLE:
             return b""
 
-    def encode_read(self, call: Call, sequences: list[int]) -> bytes:
+    def encode_read(self, endpoint: str, call: Call, sequences: list[int]) -> bytes:
         """As `encode`. A read needs no `prepare` or `adopt`: it can be submitted afresh."""
         outbox, query = self.outbox, call.operation
+        if outbox.version_failure(endpoint, call.plugin, query):
+            return b""
         try:
             frame = outbox.codec.encode_request(
                 call.plugin, outbox.nodes.cluster, outbox.client, 0, 0, 0, 0, sequences, (query,)

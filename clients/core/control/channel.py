@@ -204,7 +204,7 @@ class ControlChannel:
         elif call.target is not None:
             self._calls.confirm_undo(call, call.target, failure if code is Code.DEADLOCK else None)
         else:
-            self._calls.finish(call, failure)
+            self._retries.on_refusal(call, failure, now)
 
     def _on_keepalive(
         self, endpoint: str, sequence: int, sent: Keepalive, result: Message, now: float

@@ -17,6 +17,7 @@ from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
 from ..sending.outbox import Outbox
 from ..sending.pauses import Pauses
+from ..sending.refusals import is_premature, unanswered_copy
 from ..sending.window import awaits_other_copy, held_too_long
 from .calls import CONTROL_PLUGINS, ControlCalls
 
@@ -67,6 +68,17 @@ class ControlRetries:
         if call.state == SENT and not awaits_other_copy(call, failure):
             self._scheduled.append(call)
             self.timer.start(CONTROL_BUSY if busy else REDIRECT, self._random, now)
+
+    def on_refusal(self, call: Call, failure: Failure, now: float) -> None:
+        """End a call with a failure that is not retried, unless another copy may have an effect."""
+        call.copies -= 1
+        if not is_premature(call, failure):
+            self._calls.finish(call, failure)
+        elif type(call.operation) in ACQUIRING and not call.idempotency_key:
+            self._complete(call, failure)
+            self._calls.cancel(call, now)  # which undoes the other copy
+        elif now - call.submitted_at >= self._timeout_s:
+            self._calls.finish(call, unanswered_copy(failure))
 
     def on_deadline(self, now: float) -> None:
         if self.timer.expire(now) and self._outbox.nodes.leader is not None:

@@ -88,6 +88,13 @@ class PartitionCalls:
         elif call.state == SENT and is_overwrite(call):
             self._give_up(call, CANCELLED)
 
+    def end_unanswered(self, call: Call, error: CoterieError) -> None:
+        """Stop resending a call although a copy of it may still be applied."""
+        if is_overwrite(call):
+            self._give_up(call, error)
+        else:
+            self.finish(call, error)
+
     def _give_up(self, call: Call, result: object) -> None:
         if call.copies > 0 or is_removal(call):
             note_given_up(self._routes.groups[call.group], call)

@@ -18,6 +18,7 @@ from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPEC
 from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
 from ..sending.outbox import Outbox
 from ..sending.pauses import Pauses
+from ..sending.refusals import is_premature, unanswered_copy
 from ..sending.window import awaits_other_copy, held_too_long
 from .calls import PartitionCalls
 from .routing import PartitionMap
@@ -62,7 +63,10 @@ class PartitionRetries:
         elif code is Code.STALE_REQUEST:
             self._on_expired(group, call, now)
         elif code not in REDIRECT.codes:
-            self._calls.finish(call, failure)
+            if not is_premature(call, failure):
+                self._calls.finish(call, failure)
+            elif now - call.submitted_at >= self._timeout_s:
+                self._calls.end_unanswered(call, unanswered_copy(failure))
         elif code not in PARTITION_BUSY.codes:
             another = call.copies > (0 if definite(code) else 1)
             if not another or endpoint == group.leader:  # otherwise the new leader has a copy

@@ -117,6 +117,18 @@ def test_a_write_that_the_store_refused_is_not_retried_after_its_timeout(writer)
     assert writer.stored() == b"new"
 
 
+def test_a_write_with_an_unanswered_and_a_refused_copy_is_given_up():
+    writer, given_up = Writer(), []
+    writer.core.given_up_handlers.append(lambda group, name: given_up.append(name))
+    old = writer.start(b"old")
+    old.waits = True
+    writer.exchange()
+    writer.slow = False
+    writer.cluster.refuse = lambda plugin, operation: Failure(Code.UNSUPPORTED, "too new")
+    writer.pass_time(5)
+    assert isinstance(old.result, Indeterminate) and given_up == [("c", "k")]
+
+
 def test_a_late_copy_is_refused(writer, give_up):
     give_up(writer, writer.set(b"old"))
     assert writer.set(b"new").result.done

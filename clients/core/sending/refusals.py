@@ -1,0 +1,26 @@
+"""When a refusal is a call's outcome.
+
+A node, or the client's own version check, refuses one copy of a request. Another copy may have been
+applied, or may still be. So an error that promises no effect must be the answer to the last copy.
+"""
+
+from __future__ import annotations
+
+from ....protocols.plugin import Failure, Query
+from ...errors import CLASSES, NO_EFFECT_ERRORS, Indeterminate, Unsupported
+from ..records import Call
+
+_PROMISING = (*NO_EFFECT_ERRORS, Unsupported)
+
+
+def is_premature(call: Call, failure: Failure) -> bool:
+    """Whether `failure` would promise too much. `call.copies` must exclude the refused copy."""
+    is_write = not isinstance(call.operation, Query)
+    return is_write and call.copies > 0 and CLASSES[failure.code] in _PROMISING
+
+
+def unanswered_copy(failure: Failure) -> Indeterminate:
+    """The outcome if the other copies stay without a response until the timeout."""
+    return Indeterminate(
+        f"the request may have been applied, although a copy of it was refused: {failure.text}"
+    )
