@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie.bench.verification.chaos import release
 from coterie.bench.verification.chaos.blocking import count_direct_calls
 from coterie.bench.verification.chaos.command import STOPPING
 from coterie.bench.verification.chaos.faults import KINDS
@@ -145,7 +146,8 @@ def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
     assert "store, keys, 0 ms link delay" in output and f"from cluster version {OLDEST}" in output
-    assert report["cluster_versions"] == [OLDEST, CLUSTER_VERSION]
+    assert report["cluster_versions"] == sorted({OLDEST, CLUSTER_VERSION})
+    assert report["faults"] == {"upgrade": 1}
     assert {"sync clients", "fork clients"} <= report["reached"].keys()
 
 
@@ -155,7 +157,31 @@ def test_every_workload_makes_progress_before_an_upgrade(tmp_path):
         "--upgrade-from", OLDEST, "--faults", "upgrade",
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
-    assert report["cluster_versions"] == [OLDEST, CLUSTER_VERSION]
+    assert report["cluster_versions"] == sorted({OLDEST, CLUSTER_VERSION})
+    assert report["faults"] == {"upgrade": 1}
+
+
+def test_the_latest_releases_clients_run_until_the_upgrade_is_finished(tmp_path):
+    if release.latest_version() is None:
+        pytest.skip("needs the git history")
+    changes = """
+import subprocess, sys
+from coterie.bench.verification.chaos.client_pool import ClientPool
+
+def spawn(pool, *arguments, spawn=ClientPool._spawn):
+    command = [sys.executable, "-P", "-c", "import coterie; print('runs', coterie.__file__)"]
+    subprocess.run(command, env=pool._environment, stdout=2)
+    return spawn(pool, *arguments)
+
+ClientPool._spawn = spawn
+"""
+    options = ("--minutes", 0.4, "--round", 3, "--nodes", 1, "--seed", 1, "--clients", 1)
+    options += ("--workload", "fence", "--faults", "upgrade")
+    ran = coterie("chaos", *QUICK, *options, cwd=tmp_path, deadline_s=DEADLINE_S, changes=changes)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    sources = [line for line in ran.stderr.splitlines() if line.startswith("runs ")]
+    is_released = ["/release/coterie/" in source for source in sources]
+    assert [key for key, _ in itertools.groupby(is_released)] == [True, False]
 
 
 def test_calls_on_the_direct_path_are_counted(cluster, tmp_path, monkeypatch):

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from ....nodes.local.launcher import environment
 from ..histories.history import Record, decode
 from . import client, flood
 from .client import END_S
@@ -23,6 +22,7 @@ from .cluster import RUNNER, Sandbox
 from .log import counted, now
 from .mix import Mix
 from .namespaces import inside
+from .release import client_environment
 from .workloads import WORKLOADS
 from .workloads.base import ClientConfig
 
@@ -47,7 +47,8 @@ class Client(NamedTuple):
 
 class ClientPool:
     """Client hosts are reused between rounds. `endpoints` is a function because all nodes may be
-    replaced within a round. With a `balancer`, some clients can reach nothing else."""
+    replaced within a round. With a `balancer`, some clients can reach nothing else. With a
+    `release`, they run the code on that import path."""
 
     def __init__(
         self,
@@ -58,6 +59,7 @@ class ClientPool:
         round: int,
         mix: Mix,
         balancer: str = "",
+        release: Path | None = None,
     ) -> None:
         self._balancer = balancer
         self._mix = mix
@@ -67,7 +69,7 @@ class ClientPool:
         self._directory = directory
         self._endpoints = endpoints
         self._seed = seed
-        self._environment = environment(None)
+        self._environment = client_environment(release)
         self._mutex = threading.Lock()
         self._killed: set[str] = set()
         self.all: list[Client] = []

@@ -32,6 +32,7 @@ SEGMENT_BYTES = 1 << 20
 """Small, so that compaction and snapshots are frequent."""
 
 RUNNER = "runner"
+RELEASE = "release"
 START_WAITS = 4
 """A node gets this many of `LocalCluster`'s start-up timeouts, since the machine may be slow."""
 
@@ -77,11 +78,12 @@ class ChaosLaunch(Launcher):
         self._old = old
         self._starting = threading.Lock()
         self._new_program = ("-m", node.__name__)
-        self._old_program = (
-            release.program(Path(mix.release), self.directory / "release")
-            if mix.release
-            else (*self._new_program, node.SUPPORTS, str(mix.first_version))
-        )
+        self._old_program: tuple[str, ...]
+        if mix.release:
+            release.install(mix.release, self.directory / RELEASE)
+            self._old_program = release.node_program(self.directory / RELEASE)
+        else:
+            self._old_program = (*self._new_program, node.SUPPORTS, str(mix.first_version))
 
     def start(self, index: int) -> None:
         name = self.plans[index].name
@@ -116,6 +118,11 @@ class ChaosCluster(ObservedCluster):
     def old(self) -> list[int]:
         """The nodes that are not upgraded yet."""
         return [index for index in self.indexes if index in self._old]
+
+    @property
+    def client_release(self) -> Path | None:
+        """The import path of the release that clients must run until the upgrade is finished."""
+        return self.data_dir / RELEASE if self.mix.release and self.old else None
 
     def upgrade(self, index: int) -> None:
         """Let the node run this checkout from its next start on."""

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import NoReturn
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from ....clients.cli.values import Seconds, ShellPath
@@ -109,8 +110,8 @@ def _node_memory(context: click.Context, parameter: click.Parameter, value: str)
 @click.option("--link-delay", "delay_s", type=Seconds(0.0, 0.25),
               help="One-way delay of all links. Timeouts rise to match [drawn].")  # fmt: skip
 @click.option("--upgrade-from", metavar="VERSION|DIR|none",
-              help="Start at this cluster version, or from the source of the previous release, and "
-              "upgrade during the run [drawn].")  # fmt: skip
+              help="Start at this cluster version, or with the nodes and clients in this source of "
+              "a release, and upgrade during the run [drawn].")  # fmt: skip
 @click.option("--store", default="embedded", show_default=True,
               type=click.Choice(["embedded", "redis"]),
               help="With redis, it starts a primary, a replica and three sentinels.")  # fmt: skip
@@ -233,14 +234,14 @@ def chaos(
         )
         _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(strict_options.events)}")
         _exit(StrictRun(strict_options, _echo).go(), as_json=as_json)
-    if upgrade_from is None and faults and "upgrade" not in faults:
-        upgrade_from = "none"
-    first_version, source = _origin(upgrade_from)
+    upgrades = "upgrade" in faults if faults else None
     mix = draw(
-        seed, must_upgrade="upgrade" in faults, first_version=first_version, release=source,
-        keys=secure, delay_s=delay_s, clients=clients, tasks=tasks, apis=apis or None, store=store,
-        spill=spill,
+        seed, upgrades=upgrades if upgrade_from is None else upgrade_from != "none", keys=secure,
+        delay_s=delay_s, clients=clients, tasks=tasks, apis=apis or None, store=store, spill=spill,
     )  # fmt: skip
+    if mix.upgrades:
+        first_version, source = _origin(upgrade_from)
+        mix = msgspec.structs.replace(mix, first_version=first_version, release=source)
     if store == "redis" and shutil.which("redis-server") is None:
         raise click.UsageError("--store redis needs the program redis-server; install it")
     chosen = chosen or tuple(workloads.WORKLOADS)
@@ -312,16 +313,17 @@ def _events(chosen: tuple[str, ...], nodes: int, *, keys: bool, one_dead: bool) 
     return chosen or possible
 
 
-def _origin(text: str | None) -> tuple[int | None, str]:
-    """Parse `--upgrade-from` into the first cluster version and the source of a release."""
-    if text is None or text == "none":
-        return CLUSTER_VERSION if text else None, ""
+def _origin(text: str | None) -> tuple[int, str]:
+    """Parse `--upgrade-from` into the first cluster version and the release, if there is one."""
+    if text is None:
+        version = release.latest_version()
+        return (version, release.LATEST) if version else (OLDEST, "")
     try:
         if not text.isdecimal():
             source = parsing.path(text).absolute()
             return release.cluster_version(source), str(source)
-        if not OLDEST <= int(text) < CLUSTER_VERSION:
-            raise ValueError(f"give a version of at least {OLDEST} and below {CLUSTER_VERSION}")
+        if not OLDEST <= int(text) <= CLUSTER_VERSION:
+            raise ValueError(f"give a version of at least {OLDEST} and at most {CLUSTER_VERSION}")
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--upgrade-from") from None
     return int(text), ""
@@ -330,7 +332,7 @@ def _origin(text: str | None) -> tuple[int | None, str]:
 def _faults(chosen: tuple[str, ...], mix: Mix) -> tuple[str, ...]:
     """The chosen faults, or all that fit the mix. A mix with an upgrade always has that fault."""
     unmet = {} if mix.store == "redis" else {"redis": "--store redis"}
-    unmet |= {} if mix.upgrades else {"upgrade": "an older version in --upgrade-from"}
+    unmet |= {} if mix.upgrades else {"upgrade": "a version or a release in --upgrade-from"}
     for kind in chosen:
         if flag := unmet.get(KINDS[kind].needs):
             raise click.BadParameter(f"{kind} needs {flag}", param_hint="--faults")

@@ -7,7 +7,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from ..histories.history import encode
+from ....clients.errors import CoterieError, Unsupported
+from ..histories.history import Record, encode
 from ..programs.recorder import Recorder
 
 EVENTS = ".events"
@@ -21,6 +22,12 @@ class Log(Recorder):
         self._file = os.open(path, flags, 0o600)
         self._events = os.open(Path(path).with_suffix(EVENTS), flags, 0o600)
         super().__init__(now, lambda record: os.write(self._file, encode(record)))
+
+    def failed(self, record: Record, error: CoterieError) -> Record:
+        """A workload that is too new for the cluster tests nothing, so that ends the client."""
+        if isinstance(error, Unsupported):
+            raise RuntimeError(f"the workload is newer than the cluster: {error}")
+        return super().failed(record, error)
 
     def count(self, event: str) -> None:
         """Note something that the report should count."""

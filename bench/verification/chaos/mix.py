@@ -34,18 +34,16 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
     """The keys of all caches, whatever their mode, are in this many partitions."""
     near: int = 50
     """Lines per near cache."""
+    upgrades: bool = False
     first_version: int = CLUSTER_VERSION
     """The cluster version that the nodes support until they are upgraded."""
     release: str = ""
-    """The source of another release, which the nodes run until they are upgraded."""
+    """The commit or source directory of the release that nodes and clients run until the upgrade.
+    Without one, this code stands in for it."""
     store: str = "embedded"
     spill: bool = False
     """Whether queues have so little memory that most messages go through the disk."""
     peer_grace_s: float = PEER_GRACE_S
-
-    @property
-    def upgrades(self) -> bool:
-        return self.first_version < CLUSTER_VERSION or bool(self.release)
 
     @property
     def timeout_s(self) -> float:
@@ -85,14 +83,14 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
         return ", ".join(parts)
 
 
-def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
+def draw(seed: int, **pinned: Any) -> Mix:
     """Draw the fields of `Mix` that are not pinned. None pins nothing."""
     source = random.Random(f"{seed}/mix")
     pinned = {name: value for name, value in pinned.items() if value is not None}
-    older = source.randrange(OLDEST, CLUSTER_VERSION)
-    upgrades = source.random() < 0.5 or must_upgrade
+    upgrades = pinned.get("upgrades", source.random() < 0.5)
     drawn: dict[str, Any] = {
-        "first_version": older if upgrades else CLUSTER_VERSION,
+        "upgrades": upgrades,
+        "first_version": OLDEST if upgrades else CLUSTER_VERSION,
         "keys": source.random() < 0.5,
         "delay_s": source.choice((0.0, 0.0, 0.0, 0.002, 0.02, 0.075)),
         "clients": source.choice((2, 2, 3)),

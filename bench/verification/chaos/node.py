@@ -9,7 +9,8 @@ Each sync is delayed by `SYNC_S`; on tmpfs a power loss would otherwise never fi
 `COTERIE_CHAOS_FORGETS=N` also undoes the last N syncs. That loses acknowledged data, which the
 history checkers must detect.
 
-With `--supports N` as its first arguments, the node supports cluster versions only up to N.
+With `--supports N` as its first arguments, the node supports cluster versions only up to N. Like a
+release of that version, it drops a frame with a request that needs a later one.
 """
 
 from __future__ import annotations
@@ -21,13 +22,16 @@ import threading
 import time
 from collections import deque
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
+from ....bus.codec import Codec, Envelope, RequestFrame
+from ....bus.frame import Malformed
 from ....nodes.engine import assembly
 from ....nodes.storage import data_directory as storage
 from ....nodes.storage.disk import FileDisk
+from ....protocols.versions import CLUSTER, unsupported
 
 FORGETS = "COTERIE_CHAOS_FORGETS"
 SUPPORTS = "--supports"
@@ -140,6 +144,21 @@ class UndoLogDisk(FileDisk):
         os.pwrite(self._file_of_notes, _LENGTH.pack(len(body)) + body, 0)
 
 
+def stand_in_for(version: int) -> None:
+    """Make this process's node act as a release of that cluster version."""
+    vars(assembly)["CLUSTER_VERSION"] = version
+    decode = Codec.decode
+
+    def decode_known(*arguments: Any, **keywords: Any) -> tuple[str, int, Envelope]:
+        plugin, cluster, envelope = decode(*arguments, **keywords)
+        for operation in envelope.operations if isinstance(envelope, RequestFrame) else ():
+            if failure := unsupported(plugin, operation, {CLUSTER: version}):
+                raise Malformed("body", failure.text)
+        return plugin, cluster, envelope
+
+    setattr(Codec, decode.__name__, decode_known)
+
+
 def main() -> None:
     # This module is the only place where a node creates its disks.
     setattr(storage, FileDisk.__name__, UndoLogDisk)
@@ -147,7 +166,8 @@ def main() -> None:
 
     arguments = sys.argv[1:]
     if arguments[0] == SUPPORTS:
-        vars(assembly)["CLUSTER_VERSION"], arguments = int(arguments[1]), arguments[2:]
+        stand_in_for(int(arguments[1]))
+        arguments = arguments[2:]
     node.main(args=arguments, prog_name="coterie node")
 
 

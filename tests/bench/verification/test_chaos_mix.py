@@ -9,14 +9,23 @@ import pytest
 from click.testing import CliRunner
 
 import coterie
-from coterie.bench.verification.chaos import command
+from coterie.bench.verification.chaos import command, release
 from coterie.bench.verification.chaos.faults import KINDS
+from coterie.bench.verification.chaos.log import Log
 from coterie.bench.verification.chaos.mix import Mix, draw
 from coterie.bench.verification.chaos.nemesis import Deck
+from coterie.bench.verification.chaos.node import stand_in_for
 from coterie.bench.verification.chaos.report import Report
 from coterie.bench.verification.chaos.workloads.base import key_in
+from coterie.bus.codec import Codec, MessageTypes
+from coterie.bus.frame import Kind, Malformed
+from coterie.nodes.engine import assembly
 from coterie.protocols.placement.ring import partition_of
-from coterie.protocols.versions import CLUSTER_VERSION, OLDEST
+from coterie.protocols.plugin import Operation
+from coterie.protocols.versions import CLUSTER_VERSION, OLDEST, since
+from coterie.protocols.wire import message_types
+
+from support.releases import PREVIOUS, RELEASES
 
 SEEDS = range(60)
 
@@ -46,8 +55,9 @@ def test_seeds_vary_every_part_of_the_mix_and_repeat():
     mixes = [draw(seed) for seed in SEEDS]
     assert mixes == [draw(seed) for seed in SEEDS]
     fixed = {name for name in Mix.__struct_fields__ if len({getattr(m, name) for m in mixes}) == 1}
-    assert fixed == {"release", "store"}
-    assert {mix.first_version for mix in mixes} == set(range(OLDEST, CLUSTER_VERSION + 1))
+    assert fixed - {"first_version"} == {"release", "store"}
+    versions = {(mix.upgrades, mix.first_version) for mix in mixes}
+    assert versions == {(True, OLDEST), (False, CLUSTER_VERSION)}
 
 
 def test_pinning_a_part_leaves_the_others_as_drawn():
@@ -81,6 +91,45 @@ def test_a_list_of_faults_decides_whether_there_is_an_upgrade(parse):
     assert "power-loss" in default and not {"upgrade", "redis-flush"} & set(default)
 
 
+def test_a_drawn_upgrade_is_from_the_latest_release(parse):
+    if release.latest_version() is None:
+        pytest.skip("needs the git history")
+    mix = parse("--faults", "upgrade").mix
+    assert (mix.release, mix.first_version) == (PREVIOUS, RELEASES[PREVIOUS])
+
+
+def test_without_the_history_this_code_stands_in_for_the_release(parse, tmp_path, monkeypatch):
+    monkeypatch.setattr(release, "REPOSITORY", tmp_path / ".git")
+    mix = parse("--faults", "upgrade").mix
+    assert (mix.upgrades, mix.release, mix.first_version) == (True, "", OLDEST)
+
+
+def test_the_stand_in_drops_a_request_that_its_release_cannot_decode(monkeypatch):
+    @since(CLUSTER_VERSION + 1, "is_new")
+    class Write(Operation, frozen=True, tag=0):
+        is_new: bool = False
+
+    def decoded(write):
+        (frame,) = codec.encode_request("test", 1, 1, 0, 0, 0, 0, [1], [write])
+        return codec.decode(frame, 1, [Kind.REQUEST])[2].operations
+
+    codec = Codec({"test": MessageTypes(**message_types([Write]))})
+    assert decoded(Write(True)) == [Write(True)]
+    monkeypatch.setattr(Codec, "decode", Codec.decode)  # So that these are restored.
+    monkeypatch.setattr(assembly, "CLUSTER_VERSION", CLUSTER_VERSION)
+    stand_in_for(CLUSTER_VERSION)
+    assert decoded(Write()) == [Write()]
+    with pytest.raises(Malformed, match="needs cluster version"):
+        decoded(Write(True))
+
+
+def test_a_call_that_is_too_new_for_the_cluster_ends_its_client(tmp_path):
+    log = Log(str(tmp_path / "history"))
+    assert log.failed(log.begin("client", "k", "cas"), coterie.Busy("busy")).outcome == "refused"
+    with pytest.raises(RuntimeError, match="newer than the cluster"):
+        log.failed(log.begin("client", "k", "cas"), coterie.Unsupported("too new"))
+
+
 def test_a_release_is_asked_for_its_cluster_version(parse):
     source = Path(coterie.__file__).parent
     mix = parse("--upgrade-from", source).mix
@@ -98,8 +147,8 @@ def test_a_release_that_cannot_run_beside_ours_is_refused(parse, tmp_path, recor
     ("arguments", "error"),
     [
         (("--faults", "redis-flush"), "redis-flush needs --store redis"),
-        (("--faults", "upgrade", "--upgrade-from", "none"), "upgrade needs an older version"),
-        (("--upgrade-from", CLUSTER_VERSION), f"and below {CLUSTER_VERSION}"),
+        (("--faults", "upgrade", "--upgrade-from", "none"), "upgrade needs a version"),
+        (("--upgrade-from", CLUSTER_VERSION + 1), f"and at most {CLUSTER_VERSION}"),
         (("--upgrade-from", Path(__file__).parent), "is not a checkout of coterie"),
         (("--upgrade-from", OLDEST - 1), f"at least {OLDEST}"),
     ],

@@ -19,7 +19,6 @@ from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError
 from .....clients.queues.queue import AsyncQueue
 from .....protocols.placement.ring import partition_of
-from .....protocols.queue.messages import QueueSettings
 from ...histories.history import Record, Value
 from ...histories.store_losses import Loss
 from ..log import Log
@@ -69,12 +68,7 @@ class Work:
         self._numbers = itertools.count(1)
 
     def queue(self, name: str, visibility_s: float, max_deliveries: int = 20) -> AsyncQueue:
-        """In a run that upgrades, declare it as a client of the previous release does."""
-        queue = self.client.queue(name, visibility=visibility_s, max_deliveries=max_deliveries)
-        if self.config.mix.upgrades:
-            inner: AsyncQueue = getattr(queue, "_impl", queue)  # a sync queue wraps one
-            inner._defaults = QueueSettings(round(visibility_s * 1e6), max_deliveries)
-        return queue
+        return self.client.queue(name, visibility=visibility_s, max_deliveries=max_deliveries)
 
     @property
     def running(self) -> bool:

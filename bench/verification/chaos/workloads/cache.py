@@ -137,11 +137,10 @@ class Task:
             work.log.done(record, _found(number, values.get(key)))
 
     async def _write_many(self, epoch: int) -> None:
-        """Unchecked keys make the batch large enough for bulk writes, except during an upgrade."""
+        """Unchecked keys make the batch large enough for bulk writes."""
         work = self._work
         values = {self._key(epoch, number): work.unique() for number in range(NUMBERS, KEYS)}
-        padding = range(0 if work.config.mix.upgrades else FEW_KEYS)
-        keys = [*values, *(work.cache_key(self._name, f"padding/{n}") for n in padding)]
+        keys = [*values, *(work.cache_key(self._name, f"padding/{n}") for n in range(FEW_KEYS))]
         work.source.shuffle(keys)
         if work.source.random() < 0.25:
             records = [work.begin(key, "delete") for key in values]
