@@ -7,6 +7,8 @@ exclude_docs: |
   generate.py
   generators/
   __pycache__/
+not_in_nav: |
+  upgrading-earlier.md
 nav:
   - Start:
       - index.md
