@@ -1,4 +1,4 @@
-"""Rate limits and Dramatiq's groups carry on from the previous release's processes."""
+"""Rate limits and Dramatiq's groups carry on from the processes of an earlier release."""
 
 import contextlib
 import json
@@ -16,7 +16,7 @@ from coterie.clients.contrib.limits import CoterieStorage
 from support.releases import PREVIOUS, PROGRAMS, Installation
 from support.time_travel import age_cache
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
+pytestmark = pytest.mark.slow
 
 DAY_S = 86_400
 
@@ -53,6 +53,7 @@ def new(release, url, tmp_path):
         yield evaluate
 
 
+@pytest.mark.parametrize("release", ["7f05062f"])  # the last that counted in its own process
 @pytest.mark.parametrize("strategy", sorted(STRATEGIES))
 def test_old_hits_count_until_they_expire_or_are_cleared(old, url, strategy, monkeypatch):
     storage, limit, long_name = CoterieStorage(url), parse("10/day"), "é" * 300
@@ -76,6 +77,7 @@ def test_old_hits_count_until_they_expire_or_are_cleared(old, url, strategy, mon
     assert limiter.hit(limit, "ada", cost=10)
 
 
+@pytest.mark.parametrize("release", [PREVIOUS])
 @pytest.mark.parametrize("creator", ["old", "new"])
 def test_both_releases_count_each_member_of_a_group_once(old, new, creator):
     size = 250
@@ -91,6 +93,7 @@ def test_both_releases_count_each_member_of_a_group_once(old, new, creator):
     assert old("finish('last')") and new("finish('last')")
 
 
+@pytest.mark.parametrize("release", [PREVIOUS])
 def test_both_releases_share_a_limiter(old, new):
     take = "sum(backend.incr('slots', 1, 45, 600_000) for _ in range(30))"
     with ThreadPoolExecutor(2) as pool:

@@ -16,9 +16,6 @@ RECORDED = msgspec.msgpack.decode(
     lzma.decompress((FIXTURES / PREVIOUS / "frames.msgpack.xz").read_bytes())
 )
 
-NEVER_SENT = {("raft", "SnapshotWanted"), ("raft", "StoppedResponse")}
-"""The release declares these, but only 0.6 sent them."""
-
 
 def extends(new, old):
     """True if `new` equals `old` apart from items appended to its arrays."""
@@ -32,8 +29,6 @@ def extends(new, old):
 def test_every_message_type_keeps_its_encoding():
     codec = bus_codec(builtin())
     for plugin, name, fields, frame in RECORDED["frames"]:
-        if (plugin, name) in NEVER_SENT:
-            continue
         found, cluster, envelope = codec.decode(frame, 7, list(Kind))
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]

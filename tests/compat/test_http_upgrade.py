@@ -7,7 +7,7 @@ import pytest
 from support.http_client import http_request, open_session, release, take
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import PREVIOUS, Installation
+from support.releases import NEXT_VERSION, PREVIOUS, Installation
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
 
@@ -31,7 +31,7 @@ def use_every_resource(url, name):
     send("POST", f"/topic/{name}", b"news")
 
 
-NEW_REQUESTS = [
+JOB_REQUESTS = [
     ("POST", "/api/queue/configure?name=before", {"reset": ["max_deliveries"]}),
     ("POST", "/api/queue/configure?name=before", {"max_rate": "20/s"}),
     ("POST", "/api/queue/configure?name=before", {"group_concurrency": 2}),
@@ -56,18 +56,15 @@ def test_callers_and_their_locks_outlast_the_upgrade(old_source, tmp_path):
         use_every_resource(url, "before")
         held = take(url, "held", ttl=600).json
 
-        nodes.start(0, Installation(tmp_path / "new", plugins=old_source))
+        new = Installation(tmp_path / "new", plugins=old_source)
+        new.support_next_version()
+        nodes.start(0, new)
         until(nodes.are_healthy, "the new node", 60)
         use_every_resource(url, "during")
-        for request in NEW_REQUESTS:
-            for headers in ({}, {"Idempotency-Key": "once"}):
-                refused = http_request(url, *request, headers=headers)
-                assert (refused.status, refused.error) == (409, "Unsupported"), request
-                assert "coterie upgrade finish" in refused.json["message"]
-
-        nodes.finish_upgrade()
-        use_every_resource(url, "after")
-        for request in NEW_REQUESTS:
+        for request in JOB_REQUESTS:
             assert http_request(url, *request).status == 200, request
+
+        nodes.finish_upgrade(NEXT_VERSION)
+        use_every_resource(url, "after")
         assert take(url, "held", session=held["session"], timeout=0).error == "Timeout"
         assert release(url, "held", held["session"], held["token"]).status == 200

@@ -6,10 +6,13 @@ import contextlib
 import pytest
 
 import coterie
+from coterie.protocols.coordination.messages import SetEvent
+from coterie.protocols.queue.messages import ConfigureSettings, DeclareSettings
+from coterie.protocols.versions import since
 
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import PREVIOUS, Installation
+from support.releases import NEXT_VERSION, PREVIOUS, Installation
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +23,21 @@ CALLS = {
     "configure": lambda client: client.queue("jobs").configure(max_length=5),
     "event": lambda client: client.event("done").set(),
 }
-"""Each needs cluster version 10."""
+"""Each sends one of the `NEW_KINDS`."""
+
+NEW_KINDS = (DeclareSettings, ConfigureSettings, SetEvent)
+"""They stand for the requests that the next cluster version adds."""
+
+
+def make_new(installation, monkeypatch):
+    """Let the `NEW_KINDS` need the next cluster version, here and in the installation."""
+    installation.support_next_version()
+    installation.customize("from coterie.protocols.versions import since")
+    for kind in NEW_KINDS:
+        monkeypatch.setattr(kind, "__since__", kind.__since__)
+        since(NEXT_VERSION)(kind)
+        installation.customize(f"from {kind.__module__} import {kind.__name__} as kind")
+        installation.customize(f"since({NEXT_VERSION})(kind)")
 
 
 def assert_refused(endpoints):
@@ -41,9 +58,10 @@ def assert_refused(endpoints):
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("release", [PREVIOUS])
-def test_a_call_names_the_step_until_the_upgrade_is_finished(old_source, release, tmp_path):
+def test_a_call_names_the_step_until_the_upgrade_is_finished(old_source, tmp_path, monkeypatch):
     old = Installation(tmp_path / "old", old_source)
     new = Installation(tmp_path / "new", plugins=old_source)
+    make_new(new, monkeypatch)
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         for installation in (old, new):
             nodes.start(0, installation)
@@ -52,6 +70,6 @@ def test_a_call_names_the_step_until_the_upgrade_is_finished(old_source, release
         with coterie.Client(nodes.endpoints) as client:
             with pytest.raises(coterie.Unsupported):
                 CALLS["put"](client)
-            nodes.finish_upgrade()
+            nodes.finish_upgrade(NEXT_VERSION)
             for call in CALLS.values():
                 call(client)

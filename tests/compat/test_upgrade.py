@@ -21,6 +21,7 @@ from support.processes import until
 from support.redis_server import NEEDED, redis_server
 from support.releases import (
     FIXTURES,
+    NEXT_VERSION,
     PREVIOUS,
     PROGRAMS,
     README_OUTPUT,
@@ -110,6 +111,8 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
 ):
     upgrades = [Installation(tmp_path / f"new{n}", plugins=old_source) for n in range(3)]
     use_body_files(old, *upgrades)
+    for new in upgrades:
+        new.support_next_version()
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
         installation.customize(RECORD_DIGESTS)
@@ -138,7 +141,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             until(compared, f"digest comparisons with node{n}", 120)
             until(lambda: nodes.cluster_versions() == {RELEASES[release]}, "the old version")
             if n == 1:
-                line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
+                line = f"cluster version {NEXT_VERSION} waits for an upgrade of node2"
                 until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
                 releases = [row[-1] for row in rows(collect(nodes.endpoints))]
                 assert releases == [coterie.__version__] * 2 + [old.version]
@@ -147,13 +150,13 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         until(nodes.are_healthy, "the rollback of node2", 60)
         nodes.start(2, upgrades[2])
         until(nodes.are_healthy, "its second upgrade", 60)
-        nodes.finish_upgrade()
+        nodes.finish_upgrade(NEXT_VERSION)
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints, release)
         example = readme_example(nodes.endpoints[0])
         assert re.fullmatch(README_OUTPUT, upgrades[0].run("-c", example))
         nodes.check()
-        too_old = f"data is at version {CLUSTER_VERSION}"
+        too_old = f"data is at version {NEXT_VERSION}"
         assert too_old in nodes.refusal(2, old)
         shutil.rmtree(tmp_path / "node2")
         assert too_old in nodes.refusal(2, old)
@@ -164,8 +167,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
 
 
 @NEEDED
-def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.clients.cache.cache.FEW_KEYS", 60)  # As the release's clients.
+def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for installation in (old, new):
@@ -310,29 +312,27 @@ import sys, coterie
 with coterie.Client(sys.argv[1]) as client:
     queue = client.queue("q", max_deliveries=5)
     queue.put(b"old")
-    queue.configure(max_length=int(sys.argv[2]))
+    queue.configure(max_length=100)
     queue.get(timeout=30).ack()
 """
 
 
-def test_queue_settings_are_kept_across_the_upgrade_and_then_follow_programs(old, new, tmp_path):
+@pytest.mark.parametrize("release", ["7f05062f"], indirect=True)
+def test_queue_settings_from_before_0_9_count_as_configured(old, new, tmp_path):
+    new.env["COTERIE_FINISH_UPGRADE"] = "yes"
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        for installation in (old, new):
-            nodes.start(0, installation)
-            until(nodes.are_healthy, "the node", 60)
-            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 100)
+        nodes.start(0, old)
+        until(nodes.are_healthy, "the old node", 60)
+        old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0])
         url, route = f"http://127.0.0.1:{nodes.http_ports[0]}", "/api/queue/configure?name=q"
         assert http_request(url, "POST", route, {"on_full": "block"}).status == 200
+        nodes.start(0, new)
+        until(nodes.are_healthy, "the new node", 60)
+        until(lambda: nodes.cluster_versions() == {CLUSTER_VERSION}, "the new version")
         passed = {"visibility": 7, "max_deliveries": 1, "max_length": 1, "on_full": "reject"}
         with coterie.Client(nodes.endpoints) as client:
             queue = client.queue("q", **passed)
-            for use in (lambda: queue.put(b"new"), lambda: queue.get(timeout=30)):
-                with pytest.raises(coterie.Unsupported, match="upgrade finish"):
-                    use()
-            nodes.finish_upgrade()
-            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 200)
             queue.put(b"new")
-            old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0], 300)
             stats = queue.stats()
-        assert [stats["settings"][name] for name in passed] == [7, 5, 300, "block"]
+        assert [stats["settings"][name] for name in passed] == [7, 5, 100, "block"]
         assert stats["configured"] == ["max_deliveries", "max_length", "on_full"]

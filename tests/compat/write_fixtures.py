@@ -278,6 +278,7 @@ def write_frames():
 def random_log(plugin, seed, external):
     """Entries of random operations, each with its results and a checksum of the state after it."""
     from coterie.nodes.engine.assembly import replicas_of
+    from coterie.protocols.mesi.messages import TALLIED, Counted, Resolve
     from coterie.protocols.mesi.validation import validate
     from coterie.protocols.placement.messages import CreatePartitions, Place
     from coterie.protocols.plugin import Cancel, Command, Failure, Internal, Operation
@@ -312,6 +313,9 @@ def random_log(plugin, seed, external):
         operation = sample(draw.choice(kinds), draw, [0, 0, 0, 1, 1, 1, 2, 3, 10**6, *recent])
         if isinstance(operation, CreatePartitions):  # a leader proposes only consistent placements
             operation = CreatePartitions(1, (Member("a", 1, True),), (("a",),) * 3)
+        if isinstance(operation, Resolve) and operation.kind == TALLIED:  # it carries a result
+            counted = sample(inspect.type_info(Counted), draw, range(3))
+            operation = msgspec.structs.replace(operation, returned=msgspec.msgpack.encode(counted))
         if isinstance(operation, Place) and len(set(operation.nodes)) < len(operation.nodes):
             continue
         check = (getattr(plugin, "checks", {}) | {Put: estimate_bytes}).get(type(operation))

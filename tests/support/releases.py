@@ -19,17 +19,21 @@ RELEASES = {
     "d047d2ed": 7,
     "635a6bf4": 8,
     "7f05062f": 9,
+    "ba45b306": 10,
 }
 """The cluster version of each released commit."""
 
 *_, PREVIOUS = RELEASES
 """The newest release."""
 
+NEXT_VERSION = RELEASES[PREVIOUS] + 1
+"""The cluster version that follows the newest release's, even if no code has it yet."""
+
 BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
 USER_UPDATES_SINCE = 5
-APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 10)))
+APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 11)))
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -73,6 +77,10 @@ class Installation:
         written = datetime.fromisoformat((FIXTURES / release / "written.txt").read_text().strip())
         age_s = time.time() - written.timestamp()
         self.customize(f"import time; time.time = lambda real=time.time: real() - {age_s}")
+
+    def support_next_version(self):
+        """Give the operator an upgrade to finish, even if the cluster version has not changed."""
+        self.customize(f"import coterie.protocols.records as r; r.CLUSTER_VERSION = {NEXT_VERSION}")
 
     def configure_raft(self, **defaults):
         fields = "; ".join(f"{name}: int = {value}" for name, value in defaults.items())

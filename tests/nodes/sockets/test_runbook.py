@@ -129,9 +129,9 @@ class Site:
         if not export_release(source, release):
             pytest.skip("the released commit is not in the git history: git fetch --unshallow")
         for node in NODES:
-            metadata = self.directory / node / "release" / "coterie-0.8.0.dev0.dist-info"
+            metadata = self.directory / node / "release" / "coterie-0.9.0.dev0.dist-info"
             metadata.mkdir(parents=True)
-            (metadata / "METADATA").write_text("Name: coterie\nVersion: 0.8.0.dev0\n")
+            (metadata / "METADATA").write_text("Name: coterie\nVersion: 0.9.0.dev0\n")
             metadata.with_name("coterie").symlink_to(source)
 
     def check_and_write(self):
@@ -161,10 +161,10 @@ def test_upgrade_from_the_released_unit_and_restore_its_backup(site):
     site.start()
     site.check_and_write()
     output = site.run("upgrade_node() { :; }\n" + SCRIPTS["Upgrade"], code=1)
-    assert "node1 runs 0.8.0.dev0" in output
+    assert "node1 runs 0.9.0.dev0" in output
     assert "already exists" in site.run(SCRIPTS["Upgrade"], code=1)
     site.run("rm before-upgrade.backup\n" + SCRIPTS["Upgrade"])
-    assert "rose from 9 to 10" in site.run(SCRIPTS["Finish an upgrade"])
+    assert "no upgrade to finish" in site.run(SCRIPTS["Finish an upgrade"])
     site.check_and_write()
     for number in (1, 2, 3):  # as when every first node has been replaced
         site.configure_to_join(number)
