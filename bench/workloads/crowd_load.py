@@ -61,11 +61,13 @@ class CrowdLoad(Load, frozen=True, kw_only=True):
 
 
 class CrowdResult(msgspec.Struct):
-    """`least_left_s`: how close any client came to giving up its session."""
+    """`least_left_s`: how close any client came to giving up its session. `first_lost_at`: the
+    monotonic time at which the first one did."""
 
     quiet_cores: float
     lost_locks: int
     least_left_s: float
+    first_lost_at: float
 
 
 class Timers:
@@ -119,6 +121,10 @@ class LightClient:
         """0 or less if the session was lost."""
         left_s = self._confirmed_at + LOST_AFTER * SESSION_TTL_S - self._now()
         return min(self._least_left_s, left_s)
+
+    def lost_at(self) -> float:
+        """The monotonic time at which the session is lost, unless it is renewed before."""
+        return self._confirmed_at + LOST_AFTER * SESSION_TTL_S - self._offset_s
 
     async def start(self) -> None:
         for endpoint in self._load.endpoints:
@@ -329,4 +335,5 @@ async def _run(load: CrowdLoad, parent: Parent) -> CrowdResult:
     quiet_cores = stopwatch.cores()
     await asyncio.to_thread(parent.wait)
     left_s = [client.least_left_s() for client in clients]
-    return CrowdResult(quiet_cores, sum(one <= 0 for one in left_s), min(left_s))
+    lost_at = [client.lost_at() for client in clients if client.least_left_s() <= 0]
+    return CrowdResult(quiet_cores, len(lost_at), min(left_s), min(lost_at, default=NEVER))

@@ -75,6 +75,49 @@ def test_a_cluster_that_does_not_serve_during_a_single_fault_fails_the_run(tmp_p
     assert "no service during a single fault (kill all) after 1 s" in ran.stdout
 
 
+LATE_CLIENTS = """
+import os, signal
+from coterie.bench.verification.chaos import run
+from coterie.bench.verification.chaos.workloads.base import CheckResult
+
+def await_done(pool, more, timeout_s, await_done=run.ClientPool.await_done):
+    await_done(pool, more, timeout_s)
+    (client,) = pool.living()
+    stopped = [client.process.pid] if STOPS == "client" else [running[0].cluster.pid(0)]
+    os.kill(*stopped, signal.SIGSTOP)
+    late = await_done(pool, 1_000, 6.0)
+    os.kill(*stopped, signal.SIGCONT)
+    return late
+
+def set_up(*arguments, set_up=run.Run._set_up):
+    running.append(set_up(*arguments))
+    return running[0]
+
+running = []
+run.ClientPool.await_done, run.Run._set_up = await_done, set_up
+if VIOLATES:
+    run.workloads.WORKLOADS["fence"].check = lambda *_: CheckResult(failures=[("stale", "", "")])
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(
+    ("stops", "violates", "code", "result"),
+    [
+        ("client", False, 75, "starved"),
+        ("client", True, 1, "violated"),
+        ("node", False, 70, "broken"),
+    ],
+)
+def test_the_verdict_says_why_a_client_was_late(tmp_path, stops, violates, code, result):
+    changes = f"STOPS, VIOLATES = {stops!r}, {violates}{LATE_CLIENTS}"
+    options = ("--nodes", 1, "--clients", 1, "--workload", "fence", "--faults", "kill", "--seed", 1)
+    ran = coterie("chaos", *QUICK, *options, cwd=tmp_path, deadline_s=DEADLINE_S, changes=changes)
+    assert (ran.returncode, ran.stdout.split(":")[0]) == (code, result), ran.stdout + ran.stderr
+    assert "fence0 completed only" in ran.stdout
+    assert ("fence0 waited for a CPU" in ran.stdout) == (stops == "client")
+
+
 def test_clients_behind_a_balancer_run_beside_direct_ones(tmp_path):
     if why := missing():
         pytest.skip(f"relayed clients are left out: {why}")

@@ -6,15 +6,17 @@ import json
 import random
 import resource
 import sys
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 
 from coterie.bench.verification.chaos.command import chaos
-from coterie.bench.verification.chaos.full_site import records, run
+from coterie.bench.verification.chaos.full_site import mode, records
 from coterie.bench.verification.chaos.full_site.hoard import draw_mix, is_for_memory
 from coterie.bench.verification.chaos.full_site.kinds import KINDS
-from coterie.bench.verification.chaos.full_site.report import SiteReport
+from coterie.bench.verification.chaos.stepwise.report import Report
+from coterie.bench.verification.chaos.stepwise.run import Options, Run
 from coterie.clients.errors import error_of
 from coterie.protocols.limits.memory import refusal_for
 from coterie.protocols.plugin import CONTROL, MemoryShortage
@@ -54,17 +56,22 @@ def test_flags_that_do_not_fit_are_refused(monkeypatch, arguments, words):
     ("outcomes", "broken", "losses", "result", "words"),
     [
         ({"ok": 1, "Busy": 9, "Full": 9, "HTTP 429": 9, "Timeout": 9}, [], [], "clean", "9 Busy"),
-        ({"Full": 9}, [], [], "violated", "no call succeeded in the bursts of writes"),
+        ({"Full": 9}, [], [], "violated", "burst of writes: no call succeeded"),
         ({"ok": 1, "HTTP 500": 2}, [], [], "violated", "writes got 2 times HTTP 500"),
         ({"ok": 1}, [], ["a value is lost"], "violated", "a value is lost"),
         ({}, ["node2 ended"], [], "broken", "node2 ended"),
     ],
 )
 def test_the_verdict(outcomes, broken, losses, result, words):
-    report = SiteReport(nodes=3, node_memory_mib=384, seed=1, outcomes={"writes": outcomes})
-    report.judge(broken, losses)
+    figures = mode.SiteFigures(node_memory_mib=384, outcomes={"writes": outcomes})
+    report = Report(nodes=3, seed=1, figures=figures)
+    for reason in broken:
+        report.end("broken", reason)
+    for loss in losses:
+        report.add(mode.STORED, loss)
+    mode.judge_bursts(report, figures.outcomes)
     assert report.result == result and words in report.text()
-    assert len(report.failures) == (result != "clean")
+    assert len(report.failures) == (result == "violated")
 
 
 def test_each_operation_that_adds_state_has_a_way_to_fill():
@@ -89,28 +96,19 @@ def test_the_run_knows_a_refusal_for_memory(group, has_lasted):
 @needs_linux
 @pytest.mark.slow
 def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeypatch):
-    def two_faults(site, operator, data, filling):
-        cluster = site._cluster
+    def two_faults(site):
+        cluster, operator = site._cluster, site._operator
         assert resource.prlimit(cluster.pid(1), resource.RLIMIT_DATA)[0] == 384 << 20
-        with operator._down("kill", cluster.kill, [0]):
-            operator.wait("no sample", lambda: "" if "kill" in site._last_seen.get(1, "") else "no")
-            cluster.kill(1)
-            operator.check()
+        operator.take_down("kill", cluster.kill, 0)
+        operator.wait("no sample", lambda: "" if "kill" in operator.last_seen.get(1, "") else "no")
+        cluster.kill(1)
+        operator.check()
 
-    monkeypatch.setattr(run.SiteRun, "_begin", two_faults)
-    options = run.SiteOptions(
-        minutes=1,
-        nodes=3,
-        zones=3,
-        node_memory_bytes=384 << 20,
-        seed=1,
-        events=("kill",),
-        kinds=("locks",),
-        directory=tmp_path,
-        failures=None,
-    )
-    report = run.SiteRun(options, print).go()
-    (failure,) = report.failures
+    monkeypatch.setattr(mode.FullSite, "_start", two_faults)
+    deployment = mode.deployment(3, 3, 384 << 20, tmp_path)
+    options = Options(minutes=1, seed=1, events=("kill",), deployment=deployment, failures=None)
+    report = Run(options, partial(mode.FullSite, kinds=["locks"]), print).go()
+    failure = report.reason
     assert report.result == "broken" and failure.startswith('during "kill node1"')
     assert "node2 ended with signal SIGKILL" in failure and "node=node2" in failure
     assert list(tmp_path.iterdir()) == []

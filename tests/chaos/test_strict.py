@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import pytest
 
+from coterie.bench.verification.chaos.stepwise.cluster import Deployment
+from coterie.bench.verification.chaos.stepwise.run import Options, Run
 from coterie.bench.verification.chaos.strict import events
-from coterie.bench.verification.chaos.strict.run import StrictOptions, StrictRun
+from coterie.bench.verification.chaos.strict.mode import Strict
 from coterie.bench.verification.chaos.strict.sizes import SMALL
 
 from support.processes import coterie
@@ -47,18 +50,10 @@ def test_a_crash_in_place_of_a_graceful_stop_fails_the_run(tmp_path, monkeypatch
         operator._settle()
 
     monkeypatch.setitem(events.EVENTS, "restart", crash)
-    options = StrictOptions(
-        minutes=0.1,
-        nodes=3,
-        seed=1,
-        sizes=SMALL,
-        events=("restart",),
-        one_dead=False,
-        keys=False,
-        directory=None,
-        failures=tmp_path,
+    options = Options(
+        minutes=0.1, seed=1, events=("restart",), deployment=Deployment(nodes=3), failures=tmp_path
     )
-    report = StrictRun(options, print).go()
+    report = Run(options, partial(Strict, sizes=SMALL, one_dead=False, minutes=0.1), print).go()
     assert report.result == "violated"
     assert any(f.startswith("volatile miss") and 'after "a crash"' in f for f in report.failures)
     kept = {path.name for path in tmp_path.glob("seed1-strict/*")}

@@ -25,24 +25,33 @@ from coterie import (
     Unavailable,
 )
 from coterie.bench.verification.chaos import command
+from coterie.bench.verification.chaos.stepwise.cluster import Deployment
+from coterie.bench.verification.chaos.stepwise.operator import Operator
+from coterie.bench.verification.chaos.stepwise.report import FAILURES_MAX, Report
 from coterie.bench.verification.chaos.strict import checks, growth
 from coterie.bench.verification.chaos.strict.activities import Activities
 from coterie.bench.verification.chaos.strict.checks import Numbered
 from coterie.bench.verification.chaos.strict.growth import Samples, Usage
 from coterie.bench.verification.chaos.strict.http_caller import HttpCaller
 from coterie.bench.verification.chaos.strict.messages import Assignment, Violation
-from coterie.bench.verification.chaos.strict.report import FAILURES_MAX, StrictReport
-from coterie.bench.verification.chaos.strict.run import StrictRun
+from coterie.bench.verification.chaos.strict.mode import Strict
 from coterie.bench.verification.chaos.strict.sizes import REAL, SMALL
 from coterie.bench.verification.chaos.strict.worker import Worker
+from coterie.bench.verification.chaos.testbed import Broken, Overdue, Starved
 
 ASSIGNMENT = Assignment(name="worker1", worker=0, sizes=SMALL, seed=1, keys="", token="")
 CACHES = ("counters", "durable", "volatile", "write-back")
 TIMELINE = [(0.0, "start"), (1.0, "stop node2"), (float("inf"), "start node2")]
 
 
-def new_report():
-    return StrictReport(nodes=3, seed=1, sizes=SMALL)
+def new_mode(minutes=30, cluster=None, starvation=""):
+    """A strict run that has no processes, and its report."""
+    operator = Operator(cluster, Report(nodes=3, seed=1), lambda text: None)
+    operator.timeline = TIMELINE
+    operator.watch = SimpleNamespace(starved=lambda *period: starvation)
+    mode = Strict(operator, sizes=SMALL, one_dead=False, minutes=minutes)
+    operator.report.figures = mode.figures
+    return mode, operator.report
 
 
 @pytest.fixture
@@ -52,9 +61,10 @@ def kinds(capfdbinary):
     def kinds(step, *arguments):
         with Activities("worker1").checking("a step"):
             step(*arguments)
-        report = new_report()
+        mode, report = new_mode()
         for line in capfdbinary.readouterr().out.splitlines():
-            text = report.add(msgspec.json.decode(line, type=Violation), TIMELINE)
+            mode._on_client_violation(msgspec.json.decode(line, type=Violation))
+            text = report.failures[-1]
             assert 'after "stop node2"' in text and text in report.text()
         assert report.result == ("violated" if report.violations else "clean")
         return list(report.violations)
@@ -85,13 +95,12 @@ def test_an_error_that_a_client_only_logs_is_a_violation(kinds):
 
 
 def test_an_error_in_a_nodes_log_is_a_violation_once():
-    options = SimpleNamespace(nodes=3, seed=1, sizes=SMALL, directory=None, keys=False)
-    run = StrictRun(options, print)
     log = "time=1 level=warning msg=slow\ntime=2 level=error msg=failed\n"
-    run._cluster = SimpleNamespace(indexes=[0], log=lambda _: log, name=lambda _: "node1")
-    run._check_logs()
-    run._check_logs()
-    assert run.report.violations == {"error": 1}
+    cluster = SimpleNamespace(indexes=[0], log=lambda _: log, name=lambda _: "node1")
+    mode, report = new_mode(cluster=cluster, starvation="no CPU")
+    mode._check_logs()
+    mode._check_logs()
+    assert (report.violations, report.result) == ({"error": 1}, "violated")
 
 
 @pytest.mark.parametrize(
@@ -239,18 +248,52 @@ def test_a_held_lock_must_stay_held(kinds, lost, rival_wins):
 
 
 def test_the_report_counts_every_violation_and_describes_the_first():
-    report = new_report()
+    mode, report = new_mode()
     for _ in range(FAILURES_MAX + 5):
-        report.add(Violation(2.0, "worker1", "error", "failed"), TIMELINE)
+        mode._on_client_violation(Violation(2.0, "worker1", "error", "failed"))
     assert (report.violations, len(report.failures)) == ({"error": FAILURES_MAX + 5}, FAILURES_MAX)
+    mode._on_client_violation(Violation(2.0, "worker1", "wrong value", "7"))
+    assert report.failures[-1].startswith("wrong value")
+
+
+@pytest.mark.parametrize(
+    ("found", "result"),
+    [
+        (["error", "lost lock", "redelivery", "lost write-back"], "starved"),
+        (["wrong value", "error"], "violated"),
+        (["error", "lost message"], "violated"),
+        (["volatile miss"], "violated"),
+    ],
+)
+def test_starvation_explains_only_what_late_clients_cause(found, result):
+    mode, report = new_mode(starvation="no CPU")
+    for kind in found:
+        mode._on_client_violation(Violation(2.0, "worker1", kind, "failed"))
+        if report.starvation:
+            mode._operator.watch.starved = lambda *period: ""  # Its effects can come later.
+    assert ("no CPU" in report.text()) == ("error" in found)
+    assert report.result == result and len(report.failures) == len(found)
+    report.end("starved", "late")
+    assert report.result == result
+
+
+@pytest.mark.parametrize(
+    ("error", "starvation", "raised"),
+    [(Overdue, "no CPU", Starved), (Overdue, "", Overdue), (Broken, "no CPU", Broken)],
+)
+def test_starvation_explains_only_a_missed_deadline(error, starvation, raised):
+    mode, _ = new_mode(starvation=starvation)
+    with pytest.raises(Broken) as caught, mode._operator.awaiting_clients():
+        raise error("failed")
+    assert caught.type is raised
 
 
 def judged(value_at, resource="memory_kib", minutes=30):
     samples = Samples()
     for second in range(90):
         samples.add(second, "node1", Usage(100, 100, 100)._replace(**{resource: value_at(second)}))
-    report = new_report()
-    report.add_growth(samples.growth(90), minutes)
+    mode, report = new_mode(minutes)
+    mode._judge_growth(samples.growth(90))
     return report
 
 
@@ -295,25 +338,28 @@ def invoke(monkeypatch):
 
     def invoke(*arguments, result="clean"):
         run = MagicMock()
-        run().go.return_value = msgspec.structs.replace(new_report(), result=result)
-        monkeypatch.setattr(command, "StrictRun", run)
+        run().go.return_value = Report(nodes=3, seed=1, result=result)
+        monkeypatch.setattr(command.stepwise, "Run", run)
         monkeypatch.setattr(command.signal, "signal", lambda *_: None)
-        return CliRunner().invoke(command.chaos, arguments), run.call_args.args[:1]
+        return CliRunner().invoke(command.chaos, arguments), run.call_args.args[:2]
 
     return invoke
 
 
-@pytest.mark.parametrize(("result", "code"), [("clean", 0), ("violated", 1), ("broken", 70)])
+@pytest.mark.parametrize(
+    ("result", "code"), [("clean", 0), ("violated", 1), ("broken", 70), ("starved", 75)]
+)
 def test_the_result_decides_the_exit_code(invoke, result, code):
     assert invoke("--strict", result=result)[0].exit_code == code
 
 
 def test_the_flags_choose_nodes_sizes_and_events(invoke):
-    _, (options,) = invoke("--strict", "--real-sizes")
-    assert (options.nodes, options.sizes, options.keys) == (3, REAL, True)
+    _, (options, mode) = invoke("--strict", "--real-sizes")
+    assert (options.deployment, mode.keywords["sizes"]) == (Deployment(nodes=3, keys=True), REAL)
     assert "rotate-keys" in options.events
-    _, (options,) = invoke("--one-dead")
-    assert (options.nodes, options.one_dead) == (5, True) and "restart" not in options.events
+    _, (options, mode) = invoke("--one-dead")
+    assert (options.deployment.nodes, mode.keywords["one_dead"]) == (5, True)
+    assert "restart" not in options.events
 
 
 @pytest.mark.parametrize(

@@ -191,19 +191,20 @@ class ClientPool:
                     tail = one.output_path.read_text(errors="replace")[-2000:]
                     raise ClientDied(f"client {one.config.name} ended with {code}:\n{tail}")
 
-    def await_done(self, more: int, timeout_s: float) -> str:
-        """Wait until each live client completes `more` operations. Name those that did not."""
+    def await_done(self, more: int, timeout_s: float) -> dict[str, int]:
+        """Wait until each live client completes `more` operations. Return how many each late one
+        has completed."""
         before = {one.config.name: _done(one) for one in self.living()}
         deadline = time.monotonic() + timeout_s
         while True:
             self.check()
-            late = [
-                f"{one.config.name} completed only {done} of {more} operations"
+            late = {
+                one.config.name: done
                 for one in self.living()
                 if (done := _done(one) - before.get(one.config.name, 0)) < more
-            ]
+            }
             if not late or time.monotonic() > deadline:
-                return ", ".join(late)
+                return late
             time.sleep(0.1)
 
     def recovery_s(self, since: int) -> float:

@@ -2,7 +2,8 @@
 
 It exits 0 if all histories are valid and the cluster converged, 1 if a history is invalid or a
 strict run or a full site saw a violation, and 70 if a process crashed, or the cluster did not serve
-during a single fault or did not recover.
+during a single fault or did not recover. It exits 75 if only clients were late, and they were
+starved of CPU.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import NoReturn
@@ -28,19 +30,21 @@ from ....clients.config import parsing
 from ....protocols.versions import CLUSTER_VERSION, OLDEST
 from . import release, workloads
 from .faults import KINDS
+from .full_site import mode as site
 from .full_site.events import EVENTS as SITE_EVENTS
 from .full_site.kinds import KINDS as FILL_KINDS
-from .full_site.report import SiteReport
-from .full_site.run import SiteOptions, SiteRun
 from .mix import APIS, Mix, draw
 from .report import Report
 from .run import Options, Run
+from .stepwise import run as stepwise
+from .stepwise.cluster import Deployment
+from .stepwise.operator import Operator
+from .stepwise.report import Report as StepwiseReport
 from .strict.events import EVENTS, WITH_ONE_DEAD
-from .strict.report import StrictReport
-from .strict.run import StrictOptions, StrictRun
+from .strict.mode import Strict
 from .strict.sizes import REAL, SMALL
 
-EXIT_VIOLATED, EXIT_BROKEN = 1, 70
+EXIT_VIOLATED, EXIT_BROKEN, EXIT_STARVED = 1, 70, 75
 
 STOPPING = b"stopping: ending all processes and removing their data\n"
 
@@ -204,36 +208,25 @@ def chaos(
         data.mkdir(parents=True, exist_ok=True)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
-    if full_site:
-        _check_site(nodes, zones)
-        site_options = SiteOptions(
-            minutes=minutes,
-            nodes=nodes,
-            zones=zones or 0,
-            node_memory_bytes=node_memory,
-            seed=seed,
-            events=_site_events(events, nodes),
-            kinds=fill or tuple(FILL_KINDS),
-            directory=data,
-            failures=failures.absolute() if _is_given("failures") else None,
+    if full_site or strict or one_dead:
+        make_mode: Callable[[Operator], stepwise.Mode]
+        kept: Path | None = failures.absolute()
+        if full_site:
+            _check_site(nodes, zones)
+            events = _site_events(events, nodes)
+            deployment = site.deployment(nodes, zones or 0, node_memory, data)
+            make_mode = partial(site.FullSite, kinds=fill or tuple(FILL_KINDS))
+            kept = kept if _is_given("failures") else None
+        else:
+            deployment = Deployment(nodes=nodes, directory=data, keys=secure is not False)
+            events = _events(events, nodes, keys=deployment.keys, one_dead=one_dead)
+            sizes = REAL if real_sizes else SMALL
+            make_mode = partial(Strict, sizes=sizes, one_dead=one_dead, minutes=minutes)
+        plan = stepwise.Options(
+            minutes=minutes, seed=seed, events=events, deployment=deployment, failures=kept
         )
-        _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(site_options.events)}")
-        _exit(SiteRun(site_options, _echo).go(), as_json=as_json)
-    if strict or one_dead:
-        keys = secure is not False
-        strict_options = StrictOptions(
-            minutes=minutes,
-            nodes=nodes,
-            seed=seed,
-            sizes=REAL if real_sizes else SMALL,
-            events=_events(events, nodes, keys=keys, one_dead=one_dead),
-            one_dead=one_dead,
-            keys=keys,
-            directory=data,
-            failures=failures.absolute(),
-        )
-        _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(strict_options.events)}")
-        _exit(StrictRun(strict_options, _echo).go(), as_json=as_json)
+        _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(events)}")
+        _exit(stepwise.Run(plan, make_mode, _echo).go(), as_json=as_json)
     upgrades = "upgrade" in faults if faults else None
     mix = draw(
         seed, upgrades=upgrades if upgrade_from is None else upgrade_from != "none", keys=secure,
@@ -257,9 +250,10 @@ def _echo(text: str) -> None:
     click.echo(text, err=True)
 
 
-def _exit(report: Report | StrictReport | SiteReport, *, as_json: bool) -> NoReturn:
+def _exit(report: Report | StepwiseReport, *, as_json: bool) -> NoReturn:
     click.echo(json.dumps(report.as_dict()) if as_json else report.text())
-    sys.exit({"violated": EXIT_VIOLATED, "broken": EXIT_BROKEN}.get(report.result, 0))
+    codes = {"violated": EXIT_VIOLATED, "broken": EXIT_BROKEN, "starved": EXIT_STARVED}
+    sys.exit(codes.get(report.result, 0))
 
 
 def _is_given(name: str) -> bool:

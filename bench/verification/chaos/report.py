@@ -19,9 +19,10 @@ def row(head: str, counts: Mapping[str, int]) -> list[str]:
 
 
 class Report(msgspec.Struct):
-    """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed,
-    or the cluster did not serve during a single fault or did not recover). `lacking` lists the
-    faults that could not run, and `not_reached` those whose turn did not come."""
+    """Totals of all rounds. `result` is "linearizable", "violated", "broken" (a process failed,
+    or the cluster did not serve during a single fault or did not recover) or "starved" (clients
+    were late while they waited for a CPU). `lacking` lists the faults that could not run, and
+    `not_reached` those whose turn did not come."""
 
     nodes: int
     seed: int

@@ -33,6 +33,14 @@ class Broken(RuntimeError):
     """A node failed unexpectedly, or the cluster did not recover."""
 
 
+class Overdue(Broken):
+    """A condition did not come true in time."""
+
+
+class Starved(Broken):
+    """Clients were late while they waited for a CPU, so the run proves nothing."""
+
+
 class Testbed:
     """What faults act on, and their statistics. Threads reserve nodes with `take`."""
 
@@ -178,10 +186,10 @@ class Testbed:
 def wait_until(
     failure: str, problem: Callable[[], str], poll_s: float = 0.1, timeout_s: float | None = None
 ) -> None:
-    """Poll until `problem` returns "". Raises `Broken`."""
+    """Poll until `problem` returns "". Raises `Overdue`."""
     timeout_s = timeout_s or CONVERGE_S
     deadline = time.monotonic() + timeout_s
     while found := problem():
         if time.monotonic() > deadline:
-            raise Broken(f"{failure} after {timeout_s:g} s: {found}")
+            raise Overdue(f"{failure} after {timeout_s:g} s: {found}")
         time.sleep(poll_s)

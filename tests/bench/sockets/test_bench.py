@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 import coterie
+from coterie.bench.harness.processes import Worker
 from coterie.bench.workloads.crowd import crowd
 from coterie.bench.workloads.failover import Gaps
 
@@ -278,6 +279,23 @@ def test_it_kills_the_leader_under_a_crowd() -> None:
         0,
     )
     assert 0 < result["least_left_s"] < 9.5 and result["quiet"]["busiest_cores"] > 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_starved_crowd_does_not_blame_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    def stop_until_the_end(workers: list[Worker]) -> None:
+        for worker in workers:
+            worker.signal()
+            worker.process.send_signal(signal.SIGSTOP)
+
+    def finish(worker: Worker, finish: Any = Worker.finish) -> Any:
+        worker.process.send_signal(signal.SIGCONT)
+        return finish(worker)
+
+    monkeypatch.setattr("coterie.bench.workloads.crowd.signal", stop_until_the_end)
+    monkeypatch.setattr(Worker, "finish", finish)
+    run = CliRunner().invoke(crowd, ["--clients", "5", "--seconds", "0.5"])
+    assert run.exit_code == 75 and "process 1 waited for a CPU" in run.output, run.output
 
 
 def test_a_crowd_must_fit_in_the_limit_of_open_files(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ import aiohttp
 
 from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError
-from .cluster import MIB
+from ..stepwise.cluster import MIB
 from .data import LARGE, LARGE_KEYS, REWRITTEN, REWRITTEN_KEYS, ROWS
 
 CLIENTS = 100

@@ -13,9 +13,9 @@ from .....clients.sync import Client
 from .....protocols.placement.ring import partition_of
 from ..mix import PARTITIONS
 from ..observed import WAIT_S
+from ..stepwise.cluster import MIB, SiteCluster
 from ..testbed import Broken
 from ..workloads.base import key_in
-from .cluster import MIB, CappedCluster
 
 BATCH = 1_000
 
@@ -46,7 +46,7 @@ def value_of(name: str, size: int) -> bytes:
 class Data:
     """`messages` counts those of each queue."""
 
-    def __init__(self, cluster: CappedCluster, client: Client) -> None:
+    def __init__(self, cluster: SiteCluster, client: Client) -> None:
         self.messages: Counter[str] = Counter()
         self._cluster = cluster
         self._client = client

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import shutil
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 
-from .....clients.errors import CoterieError, Full
+from .....clients.errors import Full
 from .....clients.sync import Client
 from .....nodes.local.launcher import NODE, environment
 from ..observed import WAIT_S
-from ..testbed import Broken, wait_until
-from .cluster import MIB, REPAIR_AFTER_S, CappedCluster
+from ..stepwise.cluster import MIB
+from ..stepwise.operator import Operator
 from .data import JOB_BYTES, JOBS, JOBS_GROUP, KEY_IN_JOBS_GROUP, REWRITTEN, REWRITTEN_KEYS
 from .load import Load
 
 PATIENCE_S = 600.0
 """How long any condition may take under the load."""
 
-POLL_S = 0.5
+REPAIR_AFTER_S = 20
 BRIEF_S = (2.0, 6.0)
 LARGE_RESPONSES = ("reads", "messages", "topics", "downloads")
 
@@ -31,43 +29,17 @@ TAIL_STEPS = 100
 """This many jobs exceed the 16 MiB of a partition's log that a leader may keep in memory."""
 
 
-class Operator:
-    """`step` says what the run is doing."""
-
-    def __init__(self, cluster: CappedCluster, client: Client, load: Load, seed: int) -> None:
-        self.step = "fill"
-        self._cluster = cluster
+class Faults:
+    def __init__(self, operator: Operator, client: Client, load: Load) -> None:
+        self._operator = operator
+        self._cluster = operator.cluster
+        self._random = operator.random
         self._client = client
         self._load = load
-        self._random = random.Random(f"{seed}/events")
-
-    def check(self) -> None:
-        """Raise `Broken` if a node or a client process has ended by itself."""
-        if self._cluster.ended():
-            raise Broken("a node ended that no fault had taken down")
-        self._load.check()
-
-    def wait(self, failure: str, problem: Callable[[], str], poll_s: float = POLL_S) -> None:
-        """Poll until `problem` returns "" without an error. Raises `Broken`."""
-
-        def checked() -> str:
-            self.check()
-            try:
-                return problem()
-            except CoterieError as error:
-                return f"{type(error).__name__}: {error}"
-
-        wait_until(failure, checked, poll_s, PATIENCE_S)
-
-    def settle(self) -> None:
-        """Wait until the cluster is healthy and has converged."""
-        cluster = self._cluster
-        self.wait("no health", lambda: "".join(map(cluster.unhealthy, cluster.indexes)))
-        self.wait("no convergence", cluster.unconverged)
 
     def kill(self) -> None:
         with self._down("kill", self._cluster.kill):
-            self._sleep(self._random.uniform(*BRIEF_S))
+            self._operator.sleep(self._random.uniform(*BRIEF_S))
 
     def lose_disk(self) -> None:
         with self._down("lose the disk of", self._cluster.kill) as index:
@@ -76,7 +48,7 @@ class Operator:
     def outlast_repair(self) -> None:
         """Keep a node dead until its repair has begun. The moves may be waiting for room."""
         with self._down("a long death of", self._cluster.kill):
-            self._sleep(2.5 * REPAIR_AFTER_S)
+            self._operator.sleep(2.5 * REPAIR_AFTER_S)
 
     def force_snapshots(self) -> None:
         """Stop a replica of the long queues until the others have dropped the log that it needs."""
@@ -87,34 +59,27 @@ class Operator:
             holders[:] = cluster.holders(JOBS_GROUP)
             return "" if len(holders) > 1 else "too few replicas answer"
 
-        self.wait("no status", find_holders)
+        self._operator.wait("no status", find_holders)
         with self._down("a long stop of", cluster.stop, holders) as stopped:
             needed = {index: cluster.segments(index)[-1] for index in holders if index != stopped}
             for _ in range(TAIL_STEPS):
-                self.wait("no job", self._pass_job)
-            self.wait("no compaction", lambda: self._outgrow(needed), poll_s=0.05)
+                self._operator.wait("no job", self._pass_job)
+            self._operator.wait("no compaction", lambda: self._outgrow(needed), poll_s=0.05)
 
     def pause_node(self) -> None:
-        index = self._random.choice(self._cluster.indexes)
-        self.step = f"pause {self._cluster.name(index)}"
-        self._cluster.pause(index)
-        self._sleep(self._random.uniform(*BRIEF_S))
-        self._cluster.resume(index)
+        self._operator.pause_node(BRIEF_S)
 
     def pause_client(self) -> None:
         """Pause a client process in a burst whose responses then wait in the nodes."""
         load = self._load
-        self.step = "pause a client process"
-        process = self._random.choice(load.processes)
-        self.wait("no pause between bursts", lambda: load.burst)
-        self.wait("no burst", lambda: "" if load.burst in LARGE_RESPONSES else load.latest, 0.05)
+        self._operator.note("the wait for a burst with large responses")
+        load.wait("no pause between bursts", lambda: load.burst)
+        load.wait("no burst", lambda: "" if load.burst in LARGE_RESPONSES else load.latest, 0.05)
         time.sleep(0.1)
-        process.send_signal(signal.SIGSTOP)
-        self._sleep(self._random.uniform(*BRIEF_S))
-        process.send_signal(signal.SIGCONT)
+        self._operator.pause_client(self._random.choice(self._operator.clients), BRIEF_S)
 
     def back_up(self) -> None:
-        self.step = "a backup"
+        self._operator.note("a backup")
         endpoints = ",".join(self._cluster.endpoints)
         command = [
             sys.executable,
@@ -138,22 +103,18 @@ class Operator:
             )
             return f"exit code {ran.returncode}: {ran.stderr}" if ran.returncode else ""
 
-        self.wait("no backup", save)
+        self._operator.wait("no backup", save)
 
     @contextlib.contextmanager
     def _down(
         self, fault: str, end: Callable[[int], None], among: list[int] | None = None
     ) -> Iterator[int]:
         """Take a node down for the duration of the block."""
-        cluster = self._cluster
-        index = self._random.choice(among or cluster.indexes)
-        self.check()
-        self.step = f"{fault} {cluster.name(index)}"
-        cluster.down = index
-        end(index)
+        index = self._random.choice(among or self._cluster.indexes)
+        self._operator.take_down(fault, end, index)
         yield index
-        self.step += ", and its return"
-        cluster.bring_back(index)
+        self._operator.note(f"{self._operator.step}, and its return")
+        self._cluster.bring_back(index)
 
     def _pass_job(self) -> str:
         """Add to the log of the long queues. The job's priority takes it past the stored ones."""
@@ -175,17 +136,13 @@ class Operator:
                 return f"{self._cluster.name(index)} still has {segment}"
         return ""
 
-    def _sleep(self, seconds: float) -> None:
-        deadline = time.monotonic() + seconds
-        self.wait("no end", lambda: "asleep" if time.monotonic() < deadline else "", 0.1)
 
-
-EVENTS: dict[str, Callable[[Operator], None]] = {
-    "kill": Operator.kill,
-    "snapshots": Operator.force_snapshots,
-    "pause": Operator.pause_node,
-    "lost-disk": Operator.lose_disk,
-    "pause-client": Operator.pause_client,
-    "backup": Operator.back_up,
-    "repair": Operator.outlast_repair,
+EVENTS: dict[str, Callable[[Faults], None]] = {
+    "kill": Faults.kill,
+    "snapshots": Faults.force_snapshots,
+    "pause": Faults.pause_node,
+    "lost-disk": Faults.lose_disk,
+    "pause-client": Faults.pause_client,
+    "backup": Faults.back_up,
+    "repair": Faults.outlast_repair,
 }

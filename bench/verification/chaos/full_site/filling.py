@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from .....clients.errors import CoterieError, Full
 from .....clients.sync import Client
 from ..observed import WAIT_S
-from .cluster import MIB, CappedCluster
-from .events import Operator
+from ..stepwise.cluster import MIB, SiteCluster
+from ..stepwise.operator import Operator
 from .hoard import Hoard, draw_mix, is_for_memory
 from .records import PLUGIN, Drop, Store
 
@@ -28,7 +28,7 @@ class Filling:
 
     def __init__(
         self,
-        cluster: CappedCluster,
+        cluster: SiteCluster,
         operator: Operator,
         hoard: Hoard,
         kinds: Sequence[str],
@@ -48,7 +48,7 @@ class Filling:
         """
         mix = draw_mix(self._random, self._kinds)
         largest = max(mix, key=mix.__getitem__)
-        self._operator.step = f"a fill with {mix[largest]:.0%} {largest}"
+        self._operator.note(f"a fill with {mix[largest]:.0%} {largest}")
         if self._hoard.fill(mix):
             self.serve_small_program("at a refusal")
         while mix:
@@ -66,7 +66,7 @@ class Filling:
         self.probes["after a release" if freed else when] += 1
 
     def _free(self, part: float) -> None:
-        self._operator.step = f"the release of {part:.0%}"
+        self._operator.note(f"the release of {part:.0%}")
         kept = (1 - part) * self._hoard.batches
         while self._hoard.batches > kept:
             self._hoard.free_oldest()

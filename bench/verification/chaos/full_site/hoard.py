@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import aiohttp
 
 from .....clients.errors import NO_RESPONSE_ERRORS, Busy, CoterieError, Empty, Full
+from ..stepwise.cluster import SiteCluster
 from ..testbed import Broken, wait_until
-from .cluster import CappedCluster
 from .kinds import KINDS
 from .lot import Lot
 
@@ -57,7 +57,7 @@ class Hoard:
     `added` counts the acknowledged items of each kind. `violations` has what must not happen.
     """
 
-    def __init__(self, cluster: CappedCluster, seed: int, check: Callable[[], None]) -> None:
+    def __init__(self, cluster: SiteCluster, seed: int, check: Callable[[], None]) -> None:
         self.added: Counter[str] = Counter()
         self.violations: list[str] = []
         self._cluster = cluster

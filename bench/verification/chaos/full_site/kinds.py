@@ -18,8 +18,8 @@ from .....protocols.queue import messages as queue
 from .....protocols.session.messages import OpenSession
 from .....protocols.topic.messages import UpdateFeed
 from .....protocols.users.messages import AddUser, RemoveUser, User
+from ..stepwise.cluster import MIB
 from ..workloads.base import key_in
-from .cluster import MIB
 from .data import JOBS_GROUP, value_of
 from .lot import Kind, Lot
 from .records import PLUGIN, Drop, Find, Store

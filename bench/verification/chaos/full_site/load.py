@@ -5,16 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import random
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 
-from .....nodes.local.launcher import environment
-from ..testbed import Broken
+from ..stepwise.operator import POLL_S, Operator
 from . import bursts
-from .cluster import CappedCluster
 
 PROCESSES = 4
 PAUSE_S = 3.0
@@ -25,57 +22,43 @@ PAUSE_SHARE = 0.5
 class Load:
     """Runs one burst after the other, in a thread. `burst` is the current one, or "" in a pause."""
 
-    def __init__(self, cluster: CappedCluster, seed: int) -> None:
-        self.processes: list[subprocess.Popen[bytes]] = []
+    def __init__(self, operator: Operator) -> None:
         self.outcomes = {name: Counter[str]() for name in bursts.BURSTS}
         self.burst = ""
         self.latest = "none"
-        self._cluster = cluster
-        self._random = random.Random(f"{seed}/bursts")
+        self._operator = operator
+        self._cluster = operator.cluster
+        self._random = random.Random(f"{operator.report.seed}/bursts")
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def prepare(self) -> None:
         """Start the processes. They subscribe to a topic, which a full site would refuse."""
         for number in range(PROCESSES):
-            arguments = [f"clients{number}", *self._cluster.endpoints]
-            with open(self._cluster.data_dir / f"clients{number}.log", "wb") as log:
-                process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", bursts.__name__, *arguments],
-                    bufsize=0,
-                    env=environment(None),
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=log,
-                    process_group=0,  # The runner handles Ctrl-C.
-                )
-            self.processes.append(process)
-        with contextlib.suppress(json.JSONDecodeError):  # `check` reports that a process has ended.
+            name = f"clients{number}"
+            self._operator.start_client(name, bursts, name, *self._cluster.endpoints)
+        with contextlib.suppress(json.JSONDecodeError):  # The operator reports that one has ended.
             self._collect()  # Each process reports that it is ready.
 
     def start(self) -> None:
         self._thread.start()
 
-    def check(self) -> None:
-        """Raise `Broken` if a client process has ended."""
-        for number, process in enumerate(self.processes):
-            if process.poll() is not None:
-                log = (self._cluster.data_dir / f"clients{number}.log").read_text(errors="replace")
-                raise Broken(f"clients{number} ended with {process.returncode}:\n{log[-2000:]}")
+    def wait(self, failure: str, problem: Callable[[], str], poll_s: float = POLL_S) -> None:
+        """As `Operator.wait`, for the progress of the bursts."""
+        with self._operator.awaiting_clients():
+            self._operator.wait(failure, problem, poll_s)
 
     def close(self) -> None:
         """End the processes and the thread. Idempotent."""
         self._closed.set()
-        for process in self.processes:
-            process.kill()
+        for one in self._operator.clients:
+            one.kill()
         if self._thread.is_alive():
             self._thread.join()
-        while self.processes:
-            with self.processes.pop():
-                pass  # closes the pipes, and waits
+        self._operator.close_clients()
 
     def _run(self) -> None:
-        with contextlib.suppress(BrokenPipeError, json.JSONDecodeError):  # A process has ended.
+        with contextlib.suppress(json.JSONDecodeError):  # A process has ended.
             while True:
                 for name in self._random.sample(list(bursts.BURSTS), len(bursts.BURSTS)):
                     began = time.monotonic()
@@ -89,15 +72,14 @@ class Load:
         url = self._random.choice([u for i, u in enumerate(cluster.http) if i != cluster.down])
         self.burst = name
         self.latest = name
-        for process in self.processes:
-            assert process.stdin is not None
-            process.stdin.write(f"{name} {url}\n".encode())
+        for one in self._operator.clients:
+            one.send(f"{name} {url}".encode())
         self.outcomes[name] = self.outcomes[name] + self._collect()
         self.burst = ""
 
     def _collect(self) -> Counter[str]:
         total: Counter[str] = Counter()
-        for process in self.processes:
-            assert process.stdout is not None
-            total.update(json.loads(process.stdout.readline()))
+        for one in self._operator.clients:
+            assert one.process.stdout is not None
+            total.update(json.loads(one.process.stdout.readline()))
         return total

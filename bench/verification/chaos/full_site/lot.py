@@ -12,8 +12,8 @@ from .....clients.aio import AsyncClient
 from .....clients.errors import Busy, SessionExpired, Unavailable
 from .....nodes.admin.administration import Administration
 from ..observed import WAIT_S
+from ..stepwise.cluster import SiteCluster
 from ..testbed import Broken
-from .cluster import CappedCluster
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class Lot:
     """
 
     def __init__(
-        self, cluster: CappedCluster, http: aiohttp.ClientSession, number: int, padding: int
+        self, cluster: SiteCluster, http: aiohttp.ClientSession, number: int, padding: int
     ) -> None:
         self.name = f"{PROGRAM}{number}"
         self.client = AsyncClient(

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import random
-import signal
 import time
 from collections.abc import Callable
 
 from .....nodes.admin import rotation
 from .....protocols.plugin import CONTROL
+from ..stepwise.operator import POLL_S, Operator
 from ..testbed import Broken, wait_until
 from . import data
 from .clients import Clients
-from .cluster import StrictCluster
 from .messages import EVERYTHING, VETERAN
 from .sizes import Sizes
 from .worker import TURNS
 
 PAUSE_S = (0.1, 0.95)
-POLL_S = 0.5
-"""A status report lists every queue, so asking more often would be a load of its own."""
 
 TRANSFER_S = 10.0
 """A transfer that has had no effect by then was given up."""
@@ -31,27 +27,21 @@ WRITE_BACK_S = 0.3
 """Dirty lines are written back within this time."""
 
 
-class Operator:
-    """Each event returns once the cluster has settled. `note` puts a step on the timeline."""
+class Routine:
+    """Each event returns once the cluster has settled."""
 
-    def __init__(
-        self, cluster: StrictCluster, clients: Clients, seed: int, note: Callable[[str], None]
-    ) -> None:
-        self._cluster = cluster
+    def __init__(self, operator: Operator, clients: Clients) -> None:
+        self._operator = operator
+        self._cluster = operator.cluster
+        self._random = operator.random
+        self._note = operator.note
         self._clients = clients
-        self._random = random.Random(f"{seed}/events")
-        self._note = note
-        self._dead: int | None = None
-
-    @property
-    def living(self) -> list[int]:
-        return [index for index in self._cluster.indexes if index != self._dead]
 
     def publish(self, without: int | None = None) -> None:
         """Give new clients the members, and HTTP callers the nodes that are in service."""
         cluster = self._cluster
         urls = dict(zip(cluster.indexes, cluster.http, strict=True))
-        http = tuple(urls[index] for index in self.living if index != without)
+        http = tuple(urls[index] for index in self._cluster.living if index != without)
         self._clients.order(endpoints=tuple(cluster.endpoints), http=http)
 
     def restart(self) -> None:
@@ -92,48 +82,37 @@ class Operator:
         for step in rotation.NEXT_ACTION:
             self._note(f"key rotation: {step}")
             self._cluster.rotate(step)
-            for index in self.living:
+            for index in self._cluster.living:
                 self._note(f"key rotation: {step} at {self._cluster.name(index)}")
                 self._copy_key(index)
 
     def pause_node(self) -> None:
-        index = self._random.choice(self.living)
-        seconds = self._random.uniform(*PAUSE_S)
-        self._note(f"pause {self._cluster.name(index)} for {seconds:.2f} s")
-        self._cluster.pause(index)
-        time.sleep(seconds)
-        self._cluster.resume(index)
+        self._operator.pause_node(PAUSE_S)
         self._settle()
 
     def pause_worker(self) -> None:
         """The workers first stop taking turns. A pause can outlast the rest of a lease, and a
         dirty line is then only safe while nobody else uses its key."""
-        worker = self._random.choice(self._clients.processes[:-1])
-        seconds = self._random.uniform(*PAUSE_S)
         self._clients.order(resting=(TURNS,))
         time.sleep(WRITE_BACK_S)
-        self._note(f"pause {worker.name} for {seconds:.2f} s")
-        worker.process.send_signal(signal.SIGSTOP)
-        time.sleep(seconds)
-        worker.process.send_signal(signal.SIGCONT)
+        self._operator.pause_client(self._random.choice(self._operator.clients[:-1]), PAUSE_S)
         self._clients.order(resting=())
 
     def kill_one(self, sizes: Sizes) -> None:
         """A crash may lose dirty and volatile values, so the clients make no calls during the
         failover. They keep their locks, consumers, near caches and routes."""
         cluster = self._cluster
-        self._dead = self._take_out_of_service()
+        index = self._take_out_of_service()
         self._clients.order(resting=(EVERYTHING,))
         time.sleep(WRITE_BACK_S)
-        self._note(f"kill {cluster.name(self._dead)}")
-        cluster.kill(self._dead)
+        self._operator.take_down("kill", cluster.kill, index)
         time.sleep(FAILOVER_S)
         with cluster.client() as client:
             data.fill_volatile(client, sizes)
         self._clients.order(resting=())
 
     def _take_out_of_service(self) -> int:
-        index = self._random.choice([index for index in self.living if index != VETERAN])
+        index = self._random.choice([index for index in self._cluster.living if index != VETERAN])
         self.publish(without=index)
         return index
 
@@ -147,7 +126,7 @@ class Operator:
         self._settle()
 
     def _move(self, group: int) -> None:
-        living = {self._cluster.name(index) for index in self.living}
+        living = {self._cluster.name(index) for index in self._cluster.living}
         with self._cluster.administration() as cluster:
             replicas = {
                 name: status["raft"]["groups"].get(str(group), {})
@@ -164,28 +143,17 @@ class Operator:
                 time.sleep(POLL_S)
 
     def _settle(self) -> None:
-        cluster = self._cluster
-
-        def unsettled() -> str:
-            for index in self.living:
-                if not cluster.running(index):
-                    ended = f"{cluster.name(index)} ended by itself with {cluster.exit_code(index)}"
-                    raise Broken(f"{ended}:\n{cluster.log_tail(index)}")
-            if self._dead is not None:
-                return ""
-            return "".join(map(cluster.unhealthy, self.living)) or cluster.unconverged()
-
-        wait_until("no convergence", unsettled, POLL_S)
+        self._operator.settle()
         self.publish()
 
 
-EVENTS: dict[str, Callable[[Operator], None]] = {
-    "restart": Operator.restart,
-    "transfer": Operator.transfer,
-    "replace-node": Operator.replace_node,
-    "rotate-keys": Operator.rotate_keys,
-    "pause": Operator.pause_node,
-    "pause-client": Operator.pause_worker,
+EVENTS: dict[str, Callable[[Routine], None]] = {
+    "restart": Routine.restart,
+    "transfer": Routine.transfer,
+    "replace-node": Routine.replace_node,
+    "rotate-keys": Routine.rotate_keys,
+    "pause": Routine.pause_node,
+    "pause-client": Routine.pause_worker,
 }
 
 WITH_ONE_DEAD = ("transfer", "pause", "pause-client")
