@@ -16,7 +16,7 @@ from ...protocols.plugin_hosting.faults import PLUGIN_FAULT, PLUGIN_STOPPED
 from ...protocols.plugin_hosting.round_trip import RoundTrip
 from ...protocols.records import Entry, EntryRecord
 from ...protocols.traits import READY, UNDO, key_of
-from ...protocols.versions import CLUSTER_VERSION, stage_of
+from ...protocols.versions import stage_of
 from .plugin_replay import Replay, instantiate, ready_of
 from .simulation.node import engines_of
 from .simulation.scenario import Options
@@ -80,7 +80,7 @@ class _Migrating(Simulation):
         self._share_s = self._due_s = seconds / (len(self._versions) + 1)
         self.cluster.plugin_versions[self._name] = self._versions.pop(0)
         if self._versions:  # An unfinished upgrade of coterie would hold them back.
-            self.cluster.installed_version = CLUSTER_VERSION
+            self.cluster.installed_version = self.scenario.deployment.last_version
             self.upgrade = RollingUpgrade(self.cluster, self.checkers.reached)
             self.scheduler.at(self._due_s, self._step)
 

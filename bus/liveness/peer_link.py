@@ -17,7 +17,7 @@ from ..connections.reconnect import Connector, Create
 from .watchdog import Watchdog
 
 WANTS_ACKS = b" ack"
-"""The end of every peer connection's routing id. Without it, a node of 0.8 sends no `ACK`."""
+"""The end of every peer connection's routing id. Peers match it with the sender's hash."""
 
 ACK = b"cA"
 ACK_S = 1.0

@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ...protocols.queue.messages import LAST_POSITION, Activity, GetActivity, Peek
-from ..errors import Busy, Unsupported
+from ..errors import Busy
 from .diagnosis import Diagnosis, diagnose
 from .queue import AsyncQueue
 from .views import PeekedMessage
@@ -87,7 +87,7 @@ async def read_report(queue: AsyncQueue) -> QueueReport:
 
 async def _last_to_fail(queue: AsyncQueue) -> PeekedMessage | None:
     found = await failed_messages(queue, 1)
-    with suppress(Busy, Unsupported):  # A gateway also serves before `coterie upgrade finish`.
+    with suppress(Busy):
         found += await queue._peeked(Peek(queue.name, dead=True, newest=LAST_POSITION))
     return max(found, key=lambda one: one.failure.at if one.failure else 0, default=None)
 

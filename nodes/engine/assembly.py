@@ -51,7 +51,7 @@ from ...protocols.replica.commands import CommandCodec
 from ...protocols.replica.migrations import Migrations, machines_of
 from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
-from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable
+from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable, raised
 from .capacity import capacity_report
 from .engine import Engine
 
@@ -77,16 +77,18 @@ def replicas_of(
     committed: Versions = (),
     journal_bytes: int = JOURNAL_BYTES,
     has_disk: bool = False,
+    claimed: Versions | None = None,
 ) -> Replicas:
     """An empty replica collection that creates state machines from these plugins.
 
     `committed` are the cluster's latest known versions. With `has_disk`, an engine runs the
-    replicas, and can read their snapshots and logs.
+    replicas, and can read their snapshots and logs. They also accept the versions that a simulated
+    node has `claimed` beyond its own.
     """
     ours = [plugin for plugin in plugins if not is_removable(plugin.name)]
     theirs = {plugin.name: Installed(plugin) for plugin in plugins if is_removable(plugin.name)}
     commands = CommandCodec({plugin.name: plugin.messages for plugin in ours})
-    migrations = Migrations(plugins, versions_of(plugins))
+    migrations = Migrations(plugins, raised(versions_of(plugins), [claimed or ()]))
     migrations.foresee(committed)
     hosting = partial(ReplicaPlugins, theirs, migrations, journal_bytes, has_disk)
     return Replicas(partial(machines_of, ours), commands, digest_operations, migrations, hosting)
@@ -125,7 +127,12 @@ def assemble(
     allowances = allowances or Allowances()
     committed = _committed_versions(recovered.get(CONTROL) or GroupState())
     replicas = replicas_of(
-        plugins, settings.digest_operations, committed, journal_bytes, has_disk=True
+        plugins,
+        settings.digest_operations,
+        committed,
+        journal_bytes,
+        has_disk=True,
+        claimed=supported,
     )
     held = [group for group, state in recovered.items() if state.held]
     for group in sorted({CONTROL, *held}):

@@ -32,7 +32,7 @@ class BlocksFetched(Message, frozen=True, tag=21):
 class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, and it has body files of `groups`.
 
-    The other fields are constant. They stay because fields are positional, and 0.8 reads `full`.
+    The other fields are constant. They stay because fields are positional.
     """
 
     full: bool

@@ -73,14 +73,14 @@ class MemoryShortages:
     def on_report(self, sender: NodeId, report: ReportMemory) -> None:
         self._reports.on_report(sender, self.port.now(), report.groups, report)
 
-    def report(self, may_send: bool) -> None:
+    def report(self) -> None:
         """Tell every member, so that a new leader knows at once. Call it at `report_at`."""
         port, is_short = self.port, self.use.is_short
         self.report_at = port.now() + REPORT_S if is_short else FOREVER
         report = ReportMemory(
             tuple(port.groups()) if is_short else (), self.use, self._has_lasted()
         )
-        for member in port.members() if may_send else ():
+        for member in port.members():
             if member.node != port.node:
                 port.send(member.node, report)
 

@@ -25,7 +25,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from .. import features
 from ..errors import Code
 from ..limits.catalog import Largest
 from ..limits.names import limit_for_session
@@ -239,7 +238,7 @@ class LockTable:
         index = self.index
         session = moment.session
         once = operation.once and not operation.owner
-        if once and (operation.request_id or not moment.supports(features.LOCK_REQUEST_IDS)):
+        if once and (operation.request_id or not moment.supports(rules.LOCK_REQUEST_IDS)):
             repeated = index.find_once(session, operation.name, operation.request_id)
             if repeated is not None:
                 return self._add_reference(moment, operation, repeated)

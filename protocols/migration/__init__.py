@@ -1,1 +1,1 @@
-"""What the protocols need to open data from before cluster version 9."""
+"""What the protocols need to open data from before cluster version 10."""

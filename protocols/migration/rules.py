@@ -70,3 +70,14 @@ PUT_VARIANTS = 8
 
 ROOM_FOR_MOVES = 9
 """A partition moves only to a node that has room for it; see `placement/occupancy.py`."""
+
+# Cluster version 10
+
+COUNTS = 10
+"""A `Resolve` of the kind `TALLIED` carries the result of a `Count`."""
+LOCK_REQUEST_IDS = 10
+"""An `Acquire` with `once` shares its claim only with those that have the same `request_id`."""
+DELAYED_RELEASE = 10
+"""A `Settlement` that releases a message can delay it."""
+TURNS = 10
+"""Message groups take turns, and a delayed message ranks by when it came due."""

@@ -2,7 +2,7 @@
 
 At most two move at a time, which limits the load that adding or removing a node causes.
 
-From cluster version 9, a move must also fit on its new nodes (`occupancy.py`). One that does not
+A move must also fit on its new nodes (`occupancy.py`). One that does not
 fit does not begin, so it holds up no other. One that outgrows its node is given up, before that
 node refuses writes.
 """

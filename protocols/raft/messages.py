@@ -54,6 +54,7 @@ class Introduced(Message, frozen=True, tag=11):
     - `recorded`: the incarnation in the responder's configuration for that node, or 0.
     - `bootstrap_entry`: the payload of group 0's first entry, if the responder has it.
     - `removed`: the requester's incarnation was removed from the cluster.
+    - `oldest`: the oldest cluster version that the responder runs, or 0 if that is below 10.
     """
 
     cluster: int
@@ -66,6 +67,7 @@ class Introduced(Message, frozen=True, tag=11):
     supported: tuple[tuple[str, int], ...] = ()
     key: str = ""
     keys: ListedKeys | None = None
+    oldest: int = 0
 
 
 class Digested(Message, frozen=True, tag=14):

@@ -11,7 +11,7 @@ from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
 from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
-from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, UpdateUser, User
+from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, UpdateUser, User
 from .rules import BACKUP, INITIAL_ADMIN, METRICS, NODE
 from .table import TABLE_FULL, UserTable
 
@@ -52,7 +52,7 @@ class UsersPlugin(ValidatingPlugin):
             old = table.by_id.get(operation.user.id)
             added = [rule for rule in operation.user.rules if not old or rule not in old.user.rules]
             return _check_user(operation.user) or self._check_kinds(added)
-        return self._check_kinds(operation.rules) if type(operation) is GrantRules else None
+        return None
 
     def _check_kinds(self, rules: Sequence[str]) -> Failure | None:
         for rule in rules:

@@ -20,7 +20,6 @@ from ..replica.replica import SESSIONS, Replica
 from ..session.machine import SessionTable
 from .messages import (
     AddUser,
-    GrantRules,
     ListUsers,
     RemoveUser,
     Revision,
@@ -28,6 +27,7 @@ from .messages import (
     User,
     UserList,
 )
+from .migration.operations import GrantRules
 from .rules import LOCK, WRITE, Rights, parse_rule
 
 USERS_MAX = 1_000

@@ -65,17 +65,18 @@ def test_a_damaged_snapshot_is_reported_as_at_any_start(damage, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("has_cluster", "in_force", "supported", "may_join"),
+    ("has_cluster", "in_force", "supported", "oldest", "may_join"),
     [
-        (True, OLDEST, OLDEST, True),
-        (True, OLDEST - 1, OLDEST, False),
-        (True, OLDEST - 1, OLDEST + 1, True),
-        (False, 1, OLDEST, True),
-        (False, 1, OLDEST - 1, False),
+        (True, OLDEST, OLDEST, 0, True),
+        (True, OLDEST - 1, OLDEST, 0, False),
+        (True, OLDEST - 1, OLDEST + 1, OLDEST - 1, False),
+        (True, OLDEST - 1, OLDEST, OLDEST, True),
+        (False, 1, OLDEST, 0, True),
+        (False, 1, OLDEST - 1, 0, False),
     ],
 )
 def test_an_empty_node_joins_no_peer_that_would_stay_older(
-    has_cluster, in_force, supported, may_join
+    has_cluster, in_force, supported, oldest, may_join
 ):
-    refusal = check_peer("n1", int(has_cluster), ((CLUSTER, in_force),), ((CLUSTER, supported),))
-    assert (refusal is None) == may_join
+    versions = ((CLUSTER, in_force),), ((CLUSTER, supported),)
+    assert (check_peer("n1", int(has_cluster), *versions, oldest) is None) == may_join

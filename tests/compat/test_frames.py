@@ -3,10 +3,12 @@
 import lzma
 
 import msgspec
+import pytest
 
 from coterie.bus.bundle import bundle, unbundle
-from coterie.bus.frame import HEADER_BYTES, Kind
+from coterie.bus.frame import HEADER_BYTES, Kind, Malformed
 from coterie.nodes.engine.assembly import bus_codec
+from coterie.protocols.queue.messages import UpdateCredit
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import label_of
 
@@ -15,6 +17,9 @@ from support.releases import FIXTURES, PREVIOUS
 RECORDED = msgspec.msgpack.decode(
     lzma.decompress((FIXTURES / PREVIOUS / "frames.msgpack.xz").read_bytes())
 )
+
+NEVER_SENT = {("queue", "EndDelays"), ("_users", "GrantRules")}
+"""The release accepts these requests, but only 0.8 sent them."""
 
 
 def extends(new, old):
@@ -26,19 +31,42 @@ def extends(new, old):
     return new == old
 
 
+def with_whole_rows(request):
+    """The release reads a credit's `reserved` and `spare`, but omits them if both are false."""
+    decoded = msgspec.msgpack.decode(request)
+    ((_, rows),) = decoded[6]
+    for row in rows:
+        row.extend([False] * (9 - len(row)))
+    return msgspec.msgpack.encode(decoded)
+
+
 def test_every_message_type_keeps_its_encoding():
     codec = bus_codec(builtin())
     for plugin, name, fields, frame in RECORDED["frames"]:
+        if (plugin, name) in NEVER_SENT:
+            continue
         found, cluster, envelope = codec.decode(frame, 7, list(Kind))
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
         assert (found, label_of(type(message))) == (plugin, name)
         assert extends(message.__struct_fields__, fields), name
         if frame[3] == Kind.REQUEST:  # released nodes reject requests with unknown fields
-            assert codec.encode_request(plugin, cluster, *values) == [frame], name
+            (encoded,) = codec.encode_request(plugin, cluster, *values)
+            if isinstance(message, UpdateCredit):
+                assert encoded[HEADER_BYTES:] == with_whole_rows(frame[HEADER_BYTES:])
+            else:
+                assert encoded == frame, name
         else:
             encoded = msgspec.msgpack.decode(msgspec.msgpack.encode(envelope))
             assert extends(encoded, msgspec.msgpack.decode(frame[HEADER_BYTES:])), name
+
+
+def test_a_node_takes_no_request_that_only_old_logs_hold():
+    frames = [row[-1] for row in RECORDED["frames"] if tuple(row[:2]) in NEVER_SENT]
+    assert len(frames) == len(NEVER_SENT)
+    for frame in frames:
+        with pytest.raises(Malformed):
+            bus_codec(builtin()).decode(frame, 7, list(Kind))
 
 
 def test_bundles_keep_their_encoding():

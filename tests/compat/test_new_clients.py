@@ -34,7 +34,7 @@ def make_new(installation, monkeypatch):
     installation.support_next_version()
     installation.customize("from coterie.protocols.versions import since")
     for kind in NEW_KINDS:
-        monkeypatch.setattr(kind, "__since__", kind.__since__)
+        monkeypatch.setattr(kind, "__since__", getattr(kind, "__since__", ()), raising=False)
         since(NEXT_VERSION)(kind)
         installation.customize(f"from {kind.__module__} import {kind.__name__} as kind")
         installation.customize(f"since({NEXT_VERSION})(kind)")

@@ -193,7 +193,7 @@ def test_the_flag_on_one_node_stops_no_node_of_the_older_release(release, instal
 
 @pytest.mark.parametrize("release", [OLDER[-1]])
 def test_an_unfinished_upgrade_to_the_latest_release_is_named(release, install, nodes, tmp_path):
-    """The operator forgot 'upgrade finish' with 0.8. The other nodes keep serving meanwhile."""
+    """The operator forgot 'upgrade finish' with 0.9. The other nodes keep serving meanwhile."""
     (tmp_path / "source").mkdir()
     assert export_release(tmp_path / "source", PREVIOUS)
     latest, new = Installation(tmp_path / "latest", tmp_path / "source"), install("new")
@@ -202,6 +202,8 @@ def test_an_unfinished_upgrade_to_the_latest_release_is_named(release, install, 
     start_all(nodes, latest)
     until(nodes.are_healthy, "the latest release", WAIT_S)
     assert "coterie upgrade finish" in nodes.refusal(0, new)
+    shutil.rmtree(tmp_path / "node0")
+    assert f"runs cluster version {RELEASES[release]}" in nodes.refusal(0, new)
     nodes.start(0, latest)
     until(nodes.are_healthy, "the refused node", WAIT_S)
     latest.run("-m", "coterie", "upgrade", "finish", "--endpoints", nodes.endpoints[0])

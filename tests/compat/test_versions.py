@@ -8,7 +8,7 @@ import pytest
 
 from coterie.bench.verification.simulation.counter import CounterMachine
 from coterie.nodes import identity
-from coterie.nodes.engine import assembly
+from coterie.nodes.engine import assembly, version_gate
 from coterie.nodes.local.layout import PlanDiffers, load_layout, save_layout
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
@@ -242,7 +242,7 @@ def test_an_older_node_stops_after_the_upgrade_and_names_both_versions(wiped):
 def test_a_cluster_below_the_oldest_version_appends_no_command_until_it_has_risen(monkeypatch):
     cluster = Engines(OLD, OLD, OLD)
     assert cluster.call(Add()) == [Total(1)]
-    for module in (group, upgrades):
+    for module in (group, upgrades, version_gate):
         monkeypatch.setattr(module, "OLDEST", NEW)
     lead, versions_of_commands = group.Group.lead, set()
 
@@ -258,6 +258,7 @@ def test_a_cluster_below_the_oldest_version_appends_no_command_until_it_has_rise
     while not any(e.log.leader(1)[0] == node for node, e in cluster.engines.items()):
         cluster.run(1)
     assert cluster.engines[cluster.leader()].replicas[1].moment.cluster_version == OLD
+    assert cluster.call(AddMore(), turns=1)[0].code is Code.BUSY
     assert cluster.call(Add(), turns=200) == [Total(2)]
     assert cluster.versions() == versions_of_commands == {NEW}
 

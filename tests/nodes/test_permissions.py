@@ -211,7 +211,7 @@ def test_every_request_is_denied_without_its_rule(node):
         frame = Request(node.owner[kind], 7, 0, 0, 0, 0, [0], [request], "writer")
         assert bool(node.access.admit(frame).operations) == (needed not in (ADMIN, SAVE_BACKUP))
     assert denied(node.call("reader", receive("open")))
-    for kind in (lock.ForceRelease, placement.ReadState, placement.AddMember, users.GrantRules):
+    for kind in (lock.ForceRelease, placement.ReadState, placement.AddMember, users.UpdateUser):
         assert denied(node.call("writer", about(kind, "open")))
 
 
@@ -424,7 +424,8 @@ def test_delayed_duplicates_undo_nothing(node):
     node.call("admin", remove)
     assert node.call("admin", add).code is Code.STALE_REQUEST
     node.add("ann")
-    node.call("admin", remove, users.GrantRules("ann", remove.id, OPEN))
+    grant = users.UpdateUser(users.User("ann", OPEN, key="ann", id=remove.id), 2)
+    node.call("admin", remove, grant)
     assert node.access.users.by_key["ann"].user.rules == ()
 
 

@@ -167,13 +167,14 @@ def upgrading(silent=""):
     return observed(nodes)
 
 
-def test_an_unfinished_upgrade_names_what_it_withholds():
+def test_an_unfinished_upgrade_names_what_it_withholds(monkeypatch):
+    assert list(FEATURES) == list(range(OLDEST + 1, CLUSTER_VERSION + 1))
+    monkeypatch.setitem(FEATURES, 10, "queue settings")
     assert "withheld: queue settings" in summary(upgrading())
     found = dashboard(upgrading()).upgrade
     assert (found.in_force, found.supported, found.waits_for) == (9, 10, "")
     assert "queue settings" in found.withheld
     assert dashboard(observed(cluster())).upgrade is None
-    assert list(FEATURES) == list(range(OLDEST + 1, CLUSTER_VERSION + 1))
 
 
 def test_a_silent_node_is_not_said_to_run_an_old_release():

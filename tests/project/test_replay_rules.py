@@ -64,12 +64,18 @@ CLOSED_LIST = {
     "KEPT_DEAD_LETTERS": (8, {"queue/state/queue.py": 1}),
     "PUT_VARIANTS": (8, {"replica/idempotency.py": 1}),
     "ROOM_FOR_MOVES": (9, {"placement/machine.py": 1}),
+    "COUNTS": (10, {"mesi/state/machine.py": 1}),
+    "LOCK_REQUEST_IDS": (10, {"lock/table.py": 1}),
+    "DELAYED_RELEASE": (10, {"queue/state/queue.py": 1}),
+    "TURNS": (10, {"queue/state/queue.py": 2}),
 }
 """For each rule, its cluster version and how often each file of `protocols/` tests it."""
 
 OMITTED_FIELDS = {
-    "coordination.SetEvent": "durable",
-    "mesi.Cas": "any_version",
+    "coordination.SetEvent": "durable kept",
+    "lock.Acquire": "request_id",
+    "lock.ForceRelease": "token",
+    "mesi.Cas": "any_version keeps_expiry",
     "mesi.GetSettings": "or_room",
     "mesi.Increment": "ttl_us must_exist",
     "mesi.Resolve": "head",
@@ -78,16 +84,20 @@ OMITTED_FIELDS = {
     "placement.RecordDead": "unreplaced replacements",
     "queue.Configure": "dead_retention_us",
     "queue.Declare": "dead_retention_us",
+    "queue.DeleteQueue": "if_empty",
     "queue.Expire": "workers",
     "queue.GetStats": "limit",
     "queue.Lease": "no_fresh",
-    "queue.Peek": "retrying delayed leases soonest after",
+    "queue.Peek": "retrying delayed leases soonest after id key started newest",
     "queue.Purge": "dead",
+    "queue.Put": "expects key replaces leaves leaves_bytes",
+    "queue.Take": "expects",
+    "queue.WatchCondition": "ticket",
     "session.KeepAliveRequest": "linger_us",
     "session.SessionOpened": "cluster_version",
     "topic.Publish": "keys",
 }
-"""Version 9 encodes these only if they differ from their defaults."""
+"""Version 10 encodes these only if they differ from their defaults."""
 
 OTHER_WAYS = re.compile(r"migration\.rules\b|import rules as|\.supports\(\d")
 """They would hide a use from `uses`."""

@@ -5,7 +5,6 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 from coterie.clients.core.cache import key_cursor
-from coterie.protocols import features
 from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.messages import KeyList
 from coterie.protocols.mesi.state.machine import CacheMachine
@@ -69,6 +68,5 @@ def test_the_checker_detects_a_cas_that_removes_the_expiry(break_it, external, m
     with pytest.raises(Failed, match="has removed the expiry"):
         for seed in range(1, 1_000):
             scenario = Scenario(seed, OPTIONS)
-            can_keep_expiry = scenario.deployment.first_version >= features.KEPT_EXPIRY
-            if scenario.listed_cache and scenario.caches.external == external and can_keep_expiry:
+            if scenario.listed_cache and scenario.caches.external == external:
                 simulate(seed, OPTIONS)

@@ -12,8 +12,8 @@ from coterie.protocols.plugin import Moment
 from support.zoned_site import GROUPS, Site
 
 
-def new_site(layout, nodes=0, labelled=True, version=9, **settings):
-    return Site(layout, nodes, labelled=labelled, version=version, **settings)
+def new_site(layout, nodes=0, labelled=True, **settings):
+    return Site(layout, nodes, labelled=labelled, **settings)
 
 
 def unreplaced(site):
@@ -290,8 +290,8 @@ def test_a_joiner_that_died_after_it_connected_delays_no_other():
     assert table_of(site).dead == (first.name,)
 
 
-def lose_two_of_five(version=10):
-    site = new_site("a" * 6, nodes=5, labelled=False, version=version, repair_s=2)
+def lose_two_of_five():
+    site = new_site("a" * 6, nodes=5, labelled=False, repair_s=2)
     for name in ("node1", "node2"):
         site.nodes[name].crash()
         site.until(lambda name=name: is_without(site, name))
@@ -316,9 +316,8 @@ def test_a_dead_member_is_unreplaced_until_a_node_joins_or_it_is_removed():
     assert not table_of(site).vacancies.nodes
 
 
-@pytest.mark.parametrize(("version", "left"), [(9, []), (10, ["node2"])])
-def test_a_removal_before_the_addition_leaves_the_other_dead_member_unreplaced(version, left):
-    site = lose_two_of_five(version)
+def test_a_removal_before_the_addition_leaves_the_other_dead_member_unreplaced():
+    site = lose_two_of_five()
     site.remove("node1")
     site.until(lambda: "node1" not in table_of(site).nodes)
     site.run(1)
@@ -326,7 +325,7 @@ def test_a_removal_before_the_addition_leaves_the_other_dead_member_unreplaced(v
     newcomer = site.sim.membership.add()
     site.until(lambda: newcomer in table_of(site).staying())
     site.run(3)
-    assert unreplaced(site) == left
+    assert unreplaced(site) == ["node2"]
     site.remove("node2")
     site.until(lambda: "node2" not in table_of(site).nodes)
     assert table_of(site).vacancies == Vacancies()

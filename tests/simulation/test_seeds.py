@@ -13,7 +13,6 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import KINDS, Summary, simulate
 from coterie.bench.verification.simulation.workloads import memoize
-from coterie.protocols.versions import OLDEST
 
 pytestmark = pytest.mark.slow
 
@@ -72,11 +71,11 @@ def has_most_programs(one: Scenario) -> bool:
     return bool(one.queues and one.topics.names and one.listed_cache and memoize.is_drawn(one))
 
 
-def nests_in_an_old_cluster(one: Scenario) -> bool:
-    return bool(one.drawn.detection) and one.deployment.first_version == OLDEST
+def nests_during_an_upgrade(one: Scenario) -> bool:
+    return bool(one.drawn.detection) and one.deployment.upgrades
 
 
-@pytest.mark.parametrize("is_wanted", [has_most_programs, nests_in_an_old_cluster])
+@pytest.mark.parametrize("is_wanted", [has_most_programs, nests_during_an_upgrade])
 def test_one_seed_gives_one_trace_under_any_hash_seed(is_wanted) -> None:
     """Nor does it matter when the garbage collector runs."""
     seed = next(seed for seed in itertools.count(1) if is_wanted(Scenario(seed, Options())))

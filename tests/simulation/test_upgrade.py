@@ -10,7 +10,6 @@ from coterie.bench.verification.simulation.simulator import Failed, Options, Sim
 from coterie.protocols.plugin import Migration
 from coterie.protocols.plugin_hosting.replica_plugins import plugins_of
 from coterie.protocols.raft.joining import upgrades
-from coterie.protocols.records import CLUSTER_VERSION
 
 UPGRADE_AT_S = 2.0
 
@@ -70,7 +69,7 @@ def test_a_run_passes_through_a_rolling_plugin_upgrade(seed, monkeypatch):
 
 def upgrading_runs():
     runs = (Simulation(seed, Options(seconds=6.0)) for seed in count(1))
-    return (run for run in runs if run.scenario.deployment.first_version < CLUSTER_VERSION)
+    return (run for run in runs if run.scenario.deployment.upgrades)
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import random
 import msgspec
 
 from coterie.protocols.queue import messages as m
+from coterie.protocols.queue.migration.operations import EndDelays
 from coterie.protocols.queue.state.records import SealedRow
 
 from support.queue_partition import SECOND, VERBS, Partition
@@ -100,7 +101,7 @@ class History:
 
     def pick(self, name):
         ids = tuple(self.random.choices(self.ids[name], k=40))
-        named = [kind(name, ids) for kind in (m.EndDelays, m.Discard, m.Redrive)]
+        named = [kind(name, ids) for kind in (EndDelays, m.Discard, m.Redrive)]
         self.apply(self.random.choice([*named, m.Redrive(name, above=ids[0])]))
 
     def peek(self, name):

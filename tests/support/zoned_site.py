@@ -28,7 +28,6 @@ class Site:
         *,
         labelled=True,
         avoiding=(),
-        version=CLUSTER_VERSION,
         absent="",
         **settings,
     ):
@@ -38,7 +37,7 @@ class Site:
         sim = self.sim = Simulation(1, options)
         sim.scenario.settings = Settings(partitions=len(GROUPS) - 1, **settings)
         sim.network.conditions = Conditions()
-        sim.cluster.installed_version = version
+        sim.cluster.installed_version = CLUSTER_VERSION
         sim.cluster.labels_for = lambda name: Labels(
             self.zones[name] if self.labelled else "", name in avoiding
         )

@@ -13,7 +13,7 @@ from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
 from ....protocols.placement.messages import Labels
 from ....protocols.plugin import CONTROL, Failure, Request, Result
-from ....protocols.records import CLUSTER_VERSION, Member
+from ....protocols.records import Member
 from .checkers.raft import RaftChecker
 from .connections import Connections
 from .counter import Visitor
@@ -126,7 +126,8 @@ class Cluster:
         after the upgrade."""
         assert node.engine is not None
         joining = not node.engine.replicas[CONTROL].applied or node.name not in self.wanted
-        if reason.code is Code.PLUGINS_DIFFER and node.version < CLUSTER_VERSION and joining:
+        is_old = node.version < self.scenario.deployment.last_version
+        if reason.code is Code.PLUGINS_DIFFER and is_old and joining:
             node.crash(power=False)
             self.restart(node)
             return

@@ -24,7 +24,6 @@ PATHS = {
     "plugin_unruly": "a plugin raised in any method, and computed at random",
     "plugin_journal": "a replica took a snapshot while a plugin did not run",
     "plugin_absent": "a node ran without a plugin that was enabled",
-    "unsupported_request": "a request was refused because its version was not in force",
     "permission_denied": "a node refused a user's request",
     "node_key_refused": "a node refused a peer whose key it did not know, or no longer",
     "snapshot_transfer": "a replica installed a snapshot from its leader",

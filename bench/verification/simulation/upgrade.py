@@ -12,7 +12,6 @@ from __future__ import annotations
 from ....protocols.errors import Code
 from ....protocols.placement.messages import FinishUpgrade
 from ....protocols.plugin import CONTROL, Failure, Result
-from ....protocols.records import CLUSTER_VERSION
 from .cluster import Cluster
 from .node import SimulatedNode, engines_of
 from .raw_client import RawClient
@@ -27,16 +26,17 @@ class RollingUpgrade:
         self._random = source = cluster.scenario.stream("upgrade")
         self.operator = RawClient(cluster, "operator2", source)
         self._old = cluster.installed_version
-        self._passes = [CLUSTER_VERSION]
+        self._new = cluster.scenario.deployment.last_version
+        self._passes = [self._new]
         """The versions that are still to be installed, in order."""
         self._is_finishing = False
 
     def start(self) -> None:
         """Some runs stay at the old version until the faults have stopped."""
-        if self._old < CLUSTER_VERSION:
+        if self._old < self._new:
             share = self._random.uniform(0.1, 1.1)
             if share < 0.6:
-                self._passes += (self._old, CLUSTER_VERSION)
+                self._passes += (self._old, self._new)
             self._scheduler.at(self._cluster.scenario.options.seconds * share, self._next)
 
     def _next(self) -> None:
@@ -76,7 +76,7 @@ class RollingUpgrade:
     def finish(self) -> None:
         """Ask the cluster to raise its version, until it has."""
         self._is_finishing = True
-        self.operator.request("placement", CONTROL, FinishUpgrade(CLUSTER_VERSION), self._finished)
+        self.operator.request("placement", CONTROL, FinishUpgrade(self._new), self._finished)
 
     def _finished(self, result: Result) -> None:
         if isinstance(result, Failure):
@@ -89,6 +89,6 @@ class RollingUpgrade:
         for engine in engines_of(self._cluster.nodes):
             for group, replica in engine.replicas.items():
                 version = replica.moment.cluster_version
-                if version < CLUSTER_VERSION and engine.identity.node in self._cluster.wanted:
+                if version < self._new and engine.identity.node in self._cluster.wanted:
                     return f"group {group} is at version {version} on {engine.identity.node}"
         return ""

@@ -8,7 +8,7 @@ from itertools import repeat
 from typing import Any
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message, Query
@@ -162,12 +162,6 @@ class FullSettings(QueueSettings, frozen=True):
         passed = values_of(declaration.passed)
         given = tuple(keyword for keyword, field in FIELDS.items() if field in passed)
         return replace(cls(given=given), **values_of(declaration.defaults) | passed)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle without `group_concurrency` and `max_rate` if both have their defaults, so that a
-        worker of 0.8 can load it during a deploy."""
-        fields = astuple(self)
-        return FullSettings, fields[:-2] if fields[-2:] == (1, "") else fields
 
     def as_defaults(self) -> Defaults:
         values = {field: getattr(self, field) for field in DEFAULTS}

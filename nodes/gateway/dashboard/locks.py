@@ -11,7 +11,6 @@ import msgspec
 
 from ....clients.core.core import Call
 from ....clients.errors import LockLost, Unavailable, expect
-from ....protocols import features
 from ....protocols.lock.claims import Claim
 from ....protocols.lock.deadlock import owner_id
 from ....protocols.lock.granting import STEP
@@ -216,8 +215,7 @@ class LockViews:
             found = await self._cluster.lock(query.name)
             if not query.token or [lock.token for lock in found.locks] != [query.token]:
                 raise LockLost(_CHANGED_HANDS)
-            if self._cluster.supports(features.CHECKED_FORCE):
-                token = query.token  # The lock may change hands before the release too.
+            token = query.token  # The lock may change hands before the release too.
         channel = self._cluster.channel(request)
         count, revoked = 0, STEP
         while revoked == STEP:  # one command revokes at most this many

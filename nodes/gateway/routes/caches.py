@@ -11,7 +11,6 @@ import msgspec
 from ....clients.cache.cache import AsyncCache
 from ....clients.cache.requests import ttl_us
 from ....clients.errors import Busy
-from ....protocols import features
 from ....protocols.mesi.messages import Cas, Set, Written
 from ....protocols.plugin import Operation
 from ..cluster import Cluster
@@ -88,9 +87,7 @@ class CacheRoutes:
         if not conditions.hold(version) and (earlier := await self._earlier_write(request)):
             return _written(earlier, created=conditions.none_match == {"*"})
         names_version = conditions.match not in (None, {"*"})
-        keeps_expiry = (
-            names_version and not life_us and self._cluster.supports(features.KEPT_EXPIRY)
-        )
+        keeps_expiry = names_version and not life_us
         for _ in range(ATTEMPTS):
             conditions.require(version)
             # A write that accepts any version cannot lose a race with other writers.

@@ -7,9 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from ....clients.errors import Unsupported
 from ....clients.queues.requests import IfExists, check_deliverable, make_row
-from ....protocols import features
 from ....protocols.queue.messages import (
     ACK,
     EXTEND,
@@ -46,11 +44,6 @@ MessageId = Annotated[str, msgspec.Meta(pattern="^[1-9][0-9]{0,17}$")]
 Label = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 Ttl = Annotated[float, msgspec.Meta(gt=0, le=DAYS_S)]
 Priority = Annotated[int, msgspec.Meta(ge=-128, le=127)]
-
-NO_DELAYED_RELEASE = (
-    f"a release with a delay needs cluster version {features.DELAYED_RELEASE}. Upgrade every node,"
-    " and run 'coterie upgrade finish'"
-)
 
 
 class NewMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -142,9 +135,6 @@ class QueueBatchRoutes:
         queue = self._cluster.queue(name_in_query(request), request)
         body = request.json(SettleBody, mend=True)
         rows = _settlements(body)
-        is_delayed = any(one.delay for one in body.release)
-        if is_delayed and not self._cluster.supports(features.DELAYED_RELEASE):
-            raise Unsupported(NO_DELAYED_RELEASE)  # The partition would ignore the delay.
 
         async def settle() -> Response:
             result = gone = Settled((STALE,) * len(rows))

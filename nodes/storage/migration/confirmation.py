@@ -30,7 +30,7 @@ class UpgradeUnconfirmed(Exception):
     def __init__(self, directory: Path, version: int) -> None:
         super().__init__(
             f"{directory} is at cluster version {version}, and this release runs {OLDEST} or later."
-            " Nothing was changed. If the other nodes run 0.8, start this one with 0.8 again, run"
+            " Nothing was changed. If the other nodes run 0.9, start this one with 0.9 again, run"
             " 'coterie upgrade finish', and then upgrade it. Otherwise save a backup with the"
             " release that ran it, stop all nodes, and start each with --finish-upgrade, which"
             " cannot be undone. See docs/upgrading.md"

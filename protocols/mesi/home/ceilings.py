@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
-from ... import features
 from ..messages import Evict
 from .backend import Callback, Host, internal_command
 
@@ -33,8 +32,6 @@ class Ceilings:
         home = self._home
         table = home.machine.tables.get(cache)
         if table is None or not home.machine.share_of(cache):
-            return False
-        if not home.port.moment(home.group).supports(features.EVICTION_FOR_ROOM):
             return False
         ceiling = self._ceilings.get(cache, table.memory)
         if more > (ceiling - replaced) // EVICTED_DIVISOR:

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from ... import features
 from ...checking import NAME_BYTES_MAX
 from ...common.sorted_keys import SortedKeys
 from ...errors import Code
@@ -590,7 +589,7 @@ class CacheMachine(StateMachine):
             return Taken(operation.done, operation.returned, operation.version or version)
         if operation.kind == INCREMENTED:
             return Incremented(operation.amount, version)
-        if operation.kind == TALLIED and moment.supports(features.COUNTS):
+        if operation.kind == TALLIED and moment.supports(rules.COUNTS):
             return msgspec.structs.replace(_decode_counted(operation.returned), version=version)
         return Written(operation.done, version, head=operation.head)
 

@@ -37,7 +37,6 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from ... import features
 from ...common.scopes import user_of
 from ...errors import Code
 from ...migration import rules
@@ -523,7 +522,7 @@ class Queue:
                 due_us,
                 SUSPECT if record.reason else "",
             ),
-            turn=token if record.row.group and moment.supports(features.TURNS) else 0,
+            turn=token if record.row.group and moment.supports(rules.TURNS) else 0,
         )
         return size(record.row)
 
@@ -625,13 +624,13 @@ class Queue:
             self._dead_letter(record, moment, row.reason)
 
     def _release(self, record: Record, moment: Moment, delay_us: int) -> None:
-        may_delay = moment.supports(features.DELAYED_RELEASE)
+        may_delay = moment.supports(rules.DELAYED_RELEASE)
         self._return(_uncounted(record), moment, delay_us if may_delay else 0)
 
     def _return(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
         """Requeue a message after a lease. If it is ready at once, its group keeps its turn."""
         self._requeue(record, moment, delay_us)
-        if record.row.group and not delay_us and moment.supports(features.TURNS):
+        if record.row.group and not delay_us:
             self.store.set_turn(record.row.group, 0)
 
     def _ensure_start(self, moment: Moment, message: int) -> None:
@@ -826,7 +825,7 @@ class Queue:
         store, group = self.store, record.row.group
         store.take_delayed(record)
         position = moment.number * IDS_PER_OPERATION + earlier
-        if not moment.supports(features.TURNS):
+        if not moment.supports(rules.TURNS):
             self._requeue(record, moment, ready_us=ready_us)
         elif not group or record.row.delay_us == APART or self._lets_group_pass(record):
             self._requeue(record.at_position(position), moment, ready_us=ready_us)

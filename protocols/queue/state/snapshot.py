@@ -127,7 +127,7 @@ class StartPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
 
 
 class SourcesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Only for a queue that has `sources`, which need cluster version 10."""
+    """Only for a queue that has `sources`."""
 
     sources: Sources
 

@@ -41,7 +41,6 @@ from ..messages import (
     Delivered,
     Discard,
     DropDeadLetters,
-    EndDelays,
     Expire,
     FindMessages,
     FoundMessages,
@@ -85,6 +84,7 @@ from ..messages import (
     WatchQueues,
     clip,
 )
+from ..migration.operations import EndDelays
 from . import edits, held_delays, invariants, snapshot
 from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded

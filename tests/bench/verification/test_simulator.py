@@ -202,7 +202,7 @@ def test_runs_begin_at_every_version_that_nodes_support() -> None:
     mixed = [run for run in runs if len({mode.durable for mode in run.caches.modes}) == 2]
     versions = [run.deployment.first_version for run in mixed]
     assert set(versions) == set(range(OLDEST, CLUSTER_VERSION + 1))
-    upgrades = len(versions) - versions.count(CLUSTER_VERSION)
+    upgrades = sum(run.deployment.upgrades for run in mixed)
     assert 0.6 * upgrades > 0.1 * len(versions)
 
 

@@ -18,7 +18,6 @@ from coterie.protocols.topic.feeds import SMALL_FEED_TOPICS
 from coterie.protocols.topic.messages import PLUGIN as TOPICS
 from coterie.protocols.topic.messages import UpdateFeed
 from coterie.protocols.traits import ADDS_STATE
-from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.simulated_fleet import Fleet
 
@@ -128,12 +127,6 @@ def test_a_shortage_lasts_while_it_is_reported_and_ends_with_its_node(site):
     node.crash()
     site.wait(REPORT_TTL_S)
     assert not site.is_refused(client, lock.Acquire("more"))
-
-
-def test_a_node_of_the_last_release_gets_no_report():
-    site = Site(version=CLUSTER_VERSION - 1)
-    site.run_short(EXHAUSTED)
-    assert not site.leader(CONTROL).engine.memory.may_exist
 
 
 def test_a_retry_gets_the_result_of_the_copy_that_was_applied(site):

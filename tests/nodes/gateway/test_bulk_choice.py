@@ -7,19 +7,13 @@ import pytest
 
 from coterie.clients.cache import cache as cache_api
 from coterie.nodes.gateway import cluster as gateway
-from coterie.protocols.features import BULK_WRITES
 from coterie.protocols.mesi.messages import Delete, DeleteMany, Written
 
 
 @pytest.mark.parametrize(
-    ("version", "headers", "kind"),
-    [
-        (BULK_WRITES, {}, DeleteMany),
-        (BULK_WRITES - 1, {}, Delete),
-        (BULK_WRITES, {"Idempotency-Key": "k"}, Delete),
-    ],
+    ("headers", "kind"), [({}, DeleteMany), ({"Idempotency-Key": "k"}, Delete)]
 )
-def test_keys_go_singly_during_an_upgrade_and_with_a_key(version, headers, kind, monkeypatch):
+def test_keys_go_singly_only_with_an_idempotency_key(headers, kind, monkeypatch):
     sent = []
 
     async def request_all(channel, calls):
@@ -30,7 +24,7 @@ def test_keys_go_singly_during_an_upgrade_and_with_a_key(version, headers, kind,
         return range(1, 2)
 
     async def delete():
-        cluster = gateway.Cluster(["tcp://127.0.0.1:1"], "n", cluster_version=lambda: version)
+        cluster = gateway.Cluster(["tcp://127.0.0.1:1"], "n")
         try:
             cache = cluster.cache("c", SimpleNamespace(headers=headers))
             await cache.delete_many(map(str, range(100)))

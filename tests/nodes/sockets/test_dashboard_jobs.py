@@ -131,19 +131,11 @@ def test_dead_letters_come_newest_first_and_are_resolved_by_cause(page, visit, c
     assert [message.id for message in queue.peek(5)] == [put_first]
 
 
-def test_before_an_upgrade_is_finished_the_oldest_dead_letter_comes_first(page, visit, client):
-    ids = bury(client.queue("upgrading"), "", 2)
-    visit("queue", name="upgrading")
+def test_the_newest_dead_letter_comes_first(page, visit, client):
+    ids = bury(client.queue("buried"), "", 2)
+    visit("queue", name="buried")
     lists(page, ids[::-1])
     page.shows("Dead letters", ".verdict.warn h2")
-    page.execute_script("""
-        const fetchReal = fetch;
-        window.fetch = async (path, options) => (path.includes("newest=true")
-          ? Response.json({ error: "Unsupported" }, { status: 409 }) : fetchReal(path, options));
-    """)
-    lists(page, ids)
-    page.shows("oldest first until the upgrade is finished")
-    page.refresh()
 
 
 def test_what_is_cut_can_be_reached_or_has_a_note(page, visit, client):

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from coterie.protocols.queue.messages import EndDelays, MarkUnreadable, Peek
+from coterie.protocols.queue.messages import MarkUnreadable, Peek
+from coterie.protocols.queue.migration.operations import EndDelays
 from coterie.protocols.queue.state import peeking
 
 from support.queue_partition import SECOND, Partition

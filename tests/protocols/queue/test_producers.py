@@ -2,7 +2,6 @@
 
 import pytest
 
-from coterie.protocols import features
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.bounds import HOUR_US
@@ -302,10 +301,3 @@ def test_the_waits_are_bounded(env, monkeypatch):
     env.free(3)
     assert env.called() == [ANN, BOB]
     assert env.watch(CAT).met
-
-
-def test_an_older_cluster_version_gets_no_new_field(env, monkeypatch):
-    monkeypatch.setattr(features, "WAITING_LINE", features.WAITING_LINE + 1)
-    assert env.watch(ANN).ticket == 0
-    env.send(put(b"x"), client=NEWCOMER)
-    assert [list(command.operations) for command, _ in env.port.proposals] == [[put(b"x")]]

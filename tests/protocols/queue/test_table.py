@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coterie.protocols import features
 from coterie.protocols.errors import Code
+from coterie.protocols.migration import rules
 from coterie.protocols.queue.messages import (
     ACK,
     DONE,
@@ -412,7 +412,7 @@ def test_a_release_may_request_a_delay(partition: Partition, ran_s: int) -> None
 
 
 def test_a_release_has_no_delay_in_an_older_cluster(partition: Partition) -> None:
-    partition.moment.cluster_version = features.DELAYED_RELEASE - 1
+    partition.moment.cluster_version = rules.DELAYED_RELEASE - 1
     partition.put(b"a")
     partition.settle("release", partition.lease()[0], argument_us=2 * SECOND)
     assert partition.bodies() == [b"a"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.protocols import features
+from coterie.protocols.migration import rules
 from coterie.protocols.queue.messages import ConfigureSettings, Put, Row, SomeSettings
 from coterie.protocols.queue.state.packed.names import PackedNames
 
@@ -60,7 +60,7 @@ def test_a_group_keeps_its_turn_if_its_message_is_returned(partition):
 
 
 def test_an_older_cluster_keeps_the_order_of_the_puts(partition):
-    partition.moment.cluster_version = features.TURNS - 1
+    partition.moment.cluster_version = rules.TURNS - 1
     partition.put(b"late", delay_us=SECOND)
     partition.put(b"a1", b"a2", group="a")
     partition.put(b"b1", group="b")

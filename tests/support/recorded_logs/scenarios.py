@@ -5,6 +5,8 @@ A change here has no effect on a log that is already recorded, so add a scenario
 
 from typing import NamedTuple
 
+import msgspec
+
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as cache
@@ -12,6 +14,7 @@ from coterie.protocols.placement import messages as placement
 from coterie.protocols.plugin import CONTROL
 from coterie.protocols.plugin_hosting.checksums import CHECKSUMS, Checksums
 from coterie.protocols.queue import messages as queue
+from coterie.protocols.queue.migration.operations import EndDelays
 from coterie.protocols.records import Member
 from coterie.protocols.session import messages as session
 from coterie.protocols.users import messages as users
@@ -156,7 +159,7 @@ def administer_queue(log, name, found):
         queue.DropDeadLetters(name, count=2, kept=draw.randrange(2)),
         queue.Redrive(name),
         queue.Discard(name, tuple(found.store.dead)[:1]),
-        queue.EndDelays(name, tuple(found.store.delayed)[:1]),
+        EndDelays(name, tuple(found.store.delayed)[:1]),
         queue.ResolveByCause(name, ("KeyError",), inverted=draw.random() < 0.5),
         queue.Purge(name, dead=draw.random() < 0.5),
         queue.Recall(name, client=1, consumer=1, up_to=1 << 60),
@@ -271,6 +274,26 @@ def mass_expiry(log):
     log.send(*[queue.Lease("q", client=1, consumer=1, count=1, begun=True)] * 2)
 
 
+@scenario(PARTITION, since=10)
+def turns(log):
+    """A group's place after a lease, a release and a delay, beside other groups and messages."""
+    for name in "ab":
+        lease = queue.Lease(name, client=1, consumer=1, count=1, begun=True)
+        log.send(queue.Declare(name, queue.QueueSettings()))
+        log.send(queue.Put(name, (queue.Row(b"late", delay_us=SECOND),)))
+        log.send(queue.Put(name, tuple(queue.Row(b"job", group=group) for group in "gggh")))
+        log.send(queue.Put(name, (queue.Row(b"plain"),)))
+        log.wait(2)
+        expire_messages(log)
+        for verb, delay_us in ((queue.RELEASE, 0), (queue.ACK, 0), (queue.RELEASE, SECOND)) * 2:
+            log.send(lease)
+            for record in list(log.replica.machines["queue"].queues[name].store.leased.values()):
+                settlement = queue.Settlement(record.id, record.token, verb, delay_us)
+                log.send(queue.Settle(name, (settlement,)))
+        log.restart()
+        log.rise()
+
+
 # --- caches ---
 
 
@@ -342,7 +365,25 @@ def external_cache(log):
         log.rise()
 
 
+@scenario(PARTITION, is_external=True, since=10)
+def external_count(log):
+    counted = msgspec.msgpack.encode(cache.Counted(cache.COUNTED, total=3))
+    for _ in range(2):
+        log.send(cache.Resolve("c", "k", True, b"3", 0, cache.TALLIED, True, returned=counted))
+        log.rise()
+
+
 # --- sessions, locks and coordination ---
+
+
+@scenario(CONTROL, since=10)
+def forced_release(log):
+    for name in "ab":
+        holder = log.open_session()
+        token = log.send(lock.Acquire(name), client=holder).token
+        log.send(lock.ForceRelease(name, token + 1), client=holder)
+        log.send(lock.ForceRelease(name), client=holder)
+        log.rise()
 
 
 @scenario(CONTROL)

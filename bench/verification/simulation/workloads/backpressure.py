@@ -11,16 +11,13 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from .....clients.errors import Full
-from .....protocols import features
 from .....protocols.common.scopes import scoped
 from .....protocols.queue.delivery.producers import Line, Wait
-from .....protocols.queue.messages import BLOCK, QueueSettings
 from ..mix import LONG_LEASE_US
 from ..violation import Violation
 from .process import Process
 
 QUEUE = "narrow"
-SETTINGS = QueueSettings(LONG_LEASE_US, max_length=3, max_bytes=300, on_full=BLOCK)
 BATCHES = ([b"s"], [b"s"], [b"s"], [b"L" * 250], [b"m" * 60] * 3)
 
 OVERTAKEN_MAX = 2
@@ -30,8 +27,9 @@ OVERTAKEN_MAX = 2
 class BlockedProducer:
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._queue = process.client.queue(QUEUE)
-        self._queue._defaults = SETTINGS  # as in every cluster version
+        self._queue = process.client.queue(
+            QUEUE, visibility=LONG_LEASE_US / 1e6, max_length=3, max_bytes=300, on_full="block"
+        )
         self._is_done = False
         self._overtaken: list[Wait] = []
 
@@ -72,9 +70,8 @@ class BlockedProducer:
 
     def _on_overtaken(self, wait: Wait) -> None:
         self._overtaken.append(wait)
-        is_old = self._process.scenario.deployment.first_version < features.WAITING_LINE
         count = sum(one is wait for one in self._overtaken)
-        if count > OVERTAKEN_MAX and not (is_old or self._nodes_may_refuse):
+        if count > OVERTAKEN_MAX and not self._nodes_may_refuse:
             raise Violation(f"{QUEUE}: {self._process.name} has overtaken {wait} {count} times")
 
     def _lines(self) -> Iterator[Line]:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable
 from typing import Any
 
 from .....clients.cache.cache import AsyncCache
-from .....clients.errors import Unsupported
 from .....protocols.mesi.messages import (
     HEAD_MARK,
     Cleared,
@@ -126,13 +125,12 @@ class CacheCalls:
     async def _write_batch(self, keys: tuple[str, ...]) -> None:
         process, cache, checker = self._process, self._cache, self._checker
         may_delete = checker.mode.durable or not process.scenario.options.strict
-        with contextlib.suppress(Unsupported):  # An upgrade is on.
-            if may_delete and process.chance(0.25):
-                checker.deleting.update((cache.name, key) for key in keys)
-                await cache.delete_many(keys)
-            else:
-                uniques = {key: process.random.getrandbits(40) for key in keys}
-                await cache.set_many({key: self._value(key, n) for key, n in uniques.items()})
+        if may_delete and process.chance(0.25):
+            checker.deleting.update((cache.name, key) for key in keys)
+            await cache.delete_many(keys)
+        else:
+            uniques = {key: process.random.getrandbits(40) for key in keys}
+            await cache.set_many({key: self._value(key, n) for key, n in uniques.items()})
 
     def _value(self, key: str, unique: int) -> bytes:
         value = b"v%x" % unique
@@ -175,7 +173,7 @@ class CacheCalls:
         """Every other write of this key gives it an expiry, so it must never be without one."""
         process, cache = self._process, self._cache
         version = int(self._checker.known.get((cache.name, EXPIRING), 0))
-        with contextlib.suppress(KeyError, Unsupported):  # It has expired, or an upgrade is on.
+        with contextlib.suppress(KeyError):  # It has expired.
             if not version or await cache.cas(EXPIRING, value, version) is None:
                 return
             line = cache._lru.lines.get((cache.name, EXPIRING)) if cache._lru is not None else None

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-
-from .....clients.errors import Unsupported
 from .....protocols.mesi.messages import ListKeys
 from ..checkers.cache_keys import ABSENT, KEYS, NO_EXPIRY, TTL_STEP_S, CacheKeysChecker
 from .cache_tap import open_cache, tap_calls
@@ -48,20 +45,18 @@ class KeysUser:
             await self._list(prefix)
         else:
             writes = [checker.begin_write(key, ABSENT) for key in KEYS if key.startswith(prefix)]
-            with contextlib.suppress(Unsupported):  # An upgrade is on.
-                await self._cache.delete_prefix(prefix)
-                for write in writes:
-                    checker.end_write(write, local=False)
+            await self._cache.delete_prefix(prefix)
+            for write in writes:
+                checker.end_write(write, local=False)
 
     async def _set_many(self) -> None:
         """Other clients may own some of the keys."""
         checker, source = self._checker, self._process.random
         keys, state = source.sample(KEYS, source.randint(2, len(KEYS))), checker.next_ttl()
         writes = [checker.begin_write(key, state) for key in keys]
-        with contextlib.suppress(Unsupported):
-            await self._cache.set_many(dict.fromkeys(keys, b""), ttl=state * TTL_STEP_S)
-            for write in writes:
-                checker.end_write(write, local=False)
+        await self._cache.set_many(dict.fromkeys(keys, b""), ttl=state * TTL_STEP_S)
+        for write in writes:
+            checker.end_write(write, local=False)
 
     async def _read_ttl(self) -> None:
         process, cache, began = self._process, self._cache, self._process.scheduler.now

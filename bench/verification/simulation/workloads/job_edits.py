@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from .....protocols import features
 from ...programs.queues import RecordedQueue
 from ..mix import LONG_LEASE_US, QueueLimits
-from ..violation import Violation
 from .jobs import Jobs
 from .process import Process
 
@@ -88,9 +86,6 @@ class JobEditor:
         with recorded.log.failures_of(record):
             result = await call
         recorded.log.done(record, result)
-        latest = self._checker.latest(recorded.queue.name)
-        if latest is not None and not latest[1].supports(features.TURNS):
-            raise Violation(f"{record} succeeded before its cluster version")
         return result
 
     async def _limit(self, name: str, limits: QueueLimits, has_work: Callable[[], bool]) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 from .....clients.core.policy import NEVER
 from .....clients.errors import CoterieError, StaleLease, TimeLimitExceeded
 from .....clients.queues.message import AsyncMessage
-from .....protocols import features
 from ...programs.queues import RecordedQueue
 from ..checkers.jobs import RunningJob
 from ..mix import LONG_LEASE_US
@@ -35,8 +34,6 @@ class Jobs:
         self.queue = process.client.queue(
             name, visibility=self.visibility_us / 1e6, max_deliveries=settings.max_deliveries
         )
-        if process.scenario.deployment.first_version < features.QUEUE_SETTINGS:
-            self.queue._defaults = settings  # as a client of the previous release declares it
         self.recorded = RecordedQueue(self.queue, process.checkers.queues.log, process.name)
         self._process = process
         process.host.expected = (ErrorInJob, TimeLimitExceeded)

@@ -147,7 +147,7 @@ class Process:
         self.spawn(loop())
 
     async def request(self, plugin: str, message: Message, group: int) -> Any:
-        """Send what only an operator's tool or an old client would."""
+        """Send what only an operator's tool would."""
         return result_of(await self.host.driver.request(Call(plugin, message, group=group)))
 
     def on_error(self, error: CoterieError) -> None:
@@ -155,11 +155,9 @@ class Process:
             raise error
         if isinstance(error, NO_RESPONSE_ERRORS):
             self.timed_out_s = self.scheduler.now
-        elif isinstance(error, Unsupported):
-            self.reach("unsupported_request")
         elif MEMORY.step in str(error):
             self.reach("memory_refusal")
-        if isinstance(error, SettingsDiffer):
+        if isinstance(error, SettingsDiffer | Unsupported):
             raise Violation(f"{self.name} gets {error!r}")
         self.checkers.strict.on_error(self.name, error)
 

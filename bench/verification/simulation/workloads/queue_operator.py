@@ -8,13 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from .....clients.queues.queue import NOTHING, OTHER_CAUSES, AsyncQueue
-from .....nodes.gateway.queue_settings import replace_settings
+from .....clients.queues.queue import OTHER_CAUSES, AsyncQueue
 from .....nodes.storage.bodies import file_name
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
-    Counted,
-    EndDelays,
     GiveUpBodies,
     ListLostBodies,
     Peek,
@@ -66,10 +63,9 @@ class QueueOperator:
                 raise Violation(f"{queue.name}: the dead letters {ids} are out of order")
 
     async def _end_delays(self, queue: AsyncQueue) -> None:
-        """As the Celery adapter of release 0.8 does."""
         if any(state.store.delayed for state in self._checker.current(queue.name)):
             ids = [int(one.id) for one in await queue._peeked(Peek(queue.name, 3, delayed=3))]
-            await queue._request(EndDelays(queue.name, tuple(ids[:2])), Counted, NOTHING)
+            await queue.reschedule([str(one) for one in ids[:2]], delay=0)
             after = str(max(ids, default=0))
             if after in [one.id for one in await queue.delayed(3, after=after)]:
                 raise Violation(f"{queue.name}: the page after message {after} repeats it")
@@ -89,8 +85,7 @@ class QueueOperator:
             await queue.purge(dead=True)
         else:
             given: dict[str, Any] = {"dead_retention": self._random.choice((None, 1e-6, 1.0))}
-            is_current = self._process.chance(0.5)
-            await (queue.configure(**given) if is_current else replace_settings(queue, given))
+            await queue.configure(**given)
 
     async def _mislay_file(self, queue: AsyncQueue) -> None:
         name = queue.name

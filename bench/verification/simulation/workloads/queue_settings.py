@@ -55,7 +55,7 @@ class SettingsUser:
         await self._process.client.queue(self._name).configure(reset=[setting])
 
     async def _recreate(self, setting: str, value: int) -> None:
-        """Another program, of the previous release, deletes the queue and creates it again."""
+        """Another program deletes the queue and creates it again."""
         process = self._process
         group = partition_of(self._name, process.checkers.queues.partitions)
         await process.request("queue", DeleteQueue(self._name), group)

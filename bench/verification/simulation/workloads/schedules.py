@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .....protocols import features
-from .....protocols.queue.messages import SCHEDULE_HEADER, QueueSettings
+from .....protocols.queue.messages import SCHEDULE_HEADER
 from ..clock import WALL_START_S
 from ..mix import SCHEDULED_QUEUE, SCHEDULES
 from .process import Process
@@ -18,8 +17,6 @@ class ScheduleUser:
         self._process = process
         self._checkers = process.checkers.schedules
         self._queue = process.client.queue(SCHEDULED_QUEUE, visibility=VISIBILITY_US / 1e6)
-        if process.scenario.deployment.first_version < features.QUEUE_SETTINGS:
-            self._queue._defaults = QueueSettings(VISIBILITY_US)  # so that only schedules fail
 
     async def run(self) -> None:
         process, checkers = self._process, self._checkers

@@ -45,9 +45,8 @@ const ENQUEUED = ui.field("Enqueued", "enqueued_at", time);
 const ATTEMPTS = [ui.field("Deliveries", "deliveries"), ui.text("Last failure", lastFailure)];
 const COLUMNS = [ID, BODY, ENQUEUED, ...ATTEMPTS];
 
-/** A node of the previous release reports no state, so the list supplies it. */
-function rows(columns, page, buttons, state, empty) {
-  const action = ui.buttons((message) => buttons.ofMessage({ ...message, state: message.state || state }));
+function rows(columns, page, buttons, empty) {
+  const action = ui.buttons((message) => buttons.ofMessage(message));
   return [ui.table([...columns, action], page.items, page.error ?? empty), page.pager];
 }
 
@@ -69,25 +68,19 @@ export async function found({ name }, buttons, text) {
     ui.text("Body", body), DUE, ENQUEUED, ...ATTEMPTS,
   ];
   const nothing = "No job has this id or key. A finished job is gone, and a dead letter has no key.";
-  return h("section.card.found", h("h2", "Search result"), rows(columns, page, buttons, "", nothing));
+  return h("section.card.found", h("h2", "Search result"), rows(columns, page, buttons, nothing));
 }
 
 export async function delayed(stats, buttons) {
   if (!stats.delayed) return ui.cardIf(false);
   const page = await paged("delayed", (after) => read(stats.name, { delayed: true, after }));
   return ui.card("Delayed jobs, soonest first",
-    rows([ID, BODY, DUE, ...ATTEMPTS], page, buttons, "delayed", "No job is delayed."));
+    rows([ID, BODY, DUE, ...ATTEMPTS], page, buttons, "No job is delayed."));
 }
 
 export async function dead({ name }, buttons) {
-  let order = "newest first";
-  const page = await paged("dead", (after) =>
-    read(name, { dead: true, newest: true, after }).catch((error) => {
-      if (error.code !== "Unsupported") throw error;
-      order = "oldest first until the upgrade is finished";
-      return read(name, { dead: true, after });
-    }));
-  return ui.card(`Dead letters, ${order}`, rows(COLUMNS, page, buttons, "dead", "No dead letters."));
+  const page = await paged("dead", (after) => read(name, { dead: true, newest: true, after }));
+  return ui.card("Dead letters, newest first", rows(COLUMNS, page, buttons, "No dead letters."));
 }
 
 /** A list that has offsets in place of cursors, and so cannot reach all of its `total`. */
@@ -112,6 +105,6 @@ export async function retrying(stats, buttons) {
 export async function ready(stats, buttons) {
   const [page, cut] = await fromStart("next", stats, {}, stats.ready - stats.held);
   const empty = stats.ready ? "The ready messages cannot be delivered yet." : "No message is ready.";
-  return ui.card("Next messages", rows(COLUMNS, page, buttons, "ready", empty), cut,
+  return ui.card("Next messages", rows(COLUMNS, page, buttons, empty), cut,
     ui.note(page.items.length > 0 && stats.held > 0 && `Not listed: ${number(stats.held)} that cannot be delivered yet.`));
 }

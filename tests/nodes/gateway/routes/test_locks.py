@@ -7,14 +7,12 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
 from coterie.clients.core.core import CONTROL_PLUGINS, Call
 from coterie.clients.errors import CoterieError, Indeterminate, SessionExpired, Timeout
 from coterie.nodes.gateway import cluster as gateway
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction, LockState, LockStates
 from coterie.protocols.session.messages import OpenSession
-from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.client_harness import Cluster, CoreClient, FakeDriver
 
@@ -22,20 +20,9 @@ ALICE = 501
 """The client behind an HTTP session."""
 
 
-class UpgradedCluster(Cluster):
-    """Its nodes support the newest cluster version, and run at `version`."""
-
-    def __init__(self, version: int = CLUSTER_VERSION) -> None:
-        super().__init__()
-        self.replica.moment.cluster_version = version
-
-    def _located(self, endpoint: str) -> Any:
-        return replace(super()._located(endpoint), supported=((CLUSTER, CLUSTER_VERSION),))
-
-
 def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
     """It waited between two transactions and was the youngest in the cycle."""
-    cluster = UpgradedCluster()
+    cluster = Cluster()
     client, other = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -85,7 +72,7 @@ def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
 ) -> None:
     """The outage outlasts the gateway's session. The wait belongs to the caller's session, so the
     resubmitted request keeps its place."""
-    cluster = UpgradedCluster()
+    cluster = Cluster()
     client, holder = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -123,7 +110,7 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
     """The caller could continue at another node with a grant that the cancel removes. If the
     gateway's session ends first, the result is `Indeterminate`."""
     monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
-    cluster = UpgradedCluster()
+    cluster = Cluster()
     client, holder = (
         CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
         CoreClient(cluster, 2),
@@ -155,7 +142,7 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
 def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyPatch) -> None:
     """As it is with a timeout of 0, which waits for the answer."""
     monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
-    client = CoreClient(UpgradedCluster(), plugins=("session", *CONTROL_PLUGINS))
+    client = CoreClient(Cluster(), plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
@@ -175,7 +162,7 @@ def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("what", ["transaction", "session"])
 def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
-    cluster = UpgradedCluster()
+    cluster = Cluster()
     client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
@@ -203,14 +190,10 @@ def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
     assert cluster.locks() == {}
 
 
-@pytest.mark.parametrize(("version", "known", "waits"), [(9, 9, 1), (10, 9, 2), (10, 10, 2)])
-def test_requests_have_their_own_claims_from_version_10(
-    version: int, known: int, waits: int
-) -> None:
-    """That also holds at a node that has not learnt of the upgrade yet."""
-    cluster = UpgradedCluster(version)
+def test_requests_have_their_own_claims() -> None:
+    cluster = Cluster()
     client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
-    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1", cluster_version=lambda: known)
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = FakeDriver(client)
 
     async def run() -> None:
@@ -220,7 +203,7 @@ def test_requests_have_their_own_claims_from_version_10(
             proxy.acquire(ALICE, "a", False, 0, request_id)
 
     asyncio.run(run())
-    assert cluster.locks() == {"a": 1 + waits}
+    assert cluster.locks() == {"a": 3}
 
 
 @pytest.mark.parametrize(("shared", "attempts"), [(False, gateway.ATTEMPTS), (True, 1)])

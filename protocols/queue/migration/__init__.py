@@ -1,0 +1,1 @@
+"""What only the logs of earlier releases hold."""
