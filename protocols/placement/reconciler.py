@@ -174,8 +174,11 @@ def may_vote(
     nodes: Mapping[NodeId, Node],
     dead: Collection[NodeId] = (),
 ) -> bool:
-    """Whether a caught-up learner of group 0 should become a voter."""
+    """Whether a caught-up learner of group 0 should become a voter.
+
+    A dead voter counts until its `demotion`. It may return first, and would then be one too many.
+    """
     row = None if node in dead else nodes.get(node)
-    voters = [member.node for member in present.members if member.voter and member.node not in dead]
+    voters = [member.node for member in present.members if member.voter]
     staying = [n for n in voters if n in nodes and nodes[n].state != "leaving"]
     return row is not None and row.state != "leaving" and len(staying) < VOTERS_MAX

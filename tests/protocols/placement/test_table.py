@@ -311,6 +311,7 @@ def test_control_has_at_most_five_voters() -> None:
     assert len(members) == VOTERS_MAX
     learner = member("f", 1, False)
     assert not may_vote(Configuration(7, (*members, learner)), "f", nodes)
+    assert not may_vote(Configuration(7, (*members, learner)), "f", nodes, dead=("a",))
     assert may_vote(Configuration(7, (*members[:4], learner)), "f", nodes)
     leaving = {**nodes, "a": Node("a", "leaving", "", "", "")}
     assert may_vote(Configuration(7, (*members, learner)), "f", leaving)
