@@ -87,10 +87,8 @@ SETS = {
         "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
         "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
     ),
-    "site": Set(
-        ("tests/clients/contrib/celery/test_celery_site.py -k steady",), has_own_origin=True
-    ),
-    "aged": Set(("tests/nodes/sockets/test_aged_cluster.py",), has_own_origin=True, rounds=1),
+    "site": Set(("tests/celery_site/test_celery_site.py -k steady",), has_own_origin=True),
+    "aged": Set(("tests/aged/test_aged_cluster.py",), has_own_origin=True, rounds=1),
 }
 
 

@@ -11,7 +11,7 @@ from support.releases import PREVIOUS
 USERS_READ = ("README.md", "CHANGELOG.md", "docs/*.md", "examples", "docker")
 
 NEEDS_DJANGO_6 = "coterie.clients.contrib.django_tasks"
-"""The contract tests that `.ci/django` runs import this one."""
+"""The contract tests that `tests/frameworks` runs import this one."""
 
 
 def is_importable(path):

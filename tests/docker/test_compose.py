@@ -1,4 +1,4 @@
-"""docker/docker-compose.yml on a real engine. `.ci/compose` provides one and runs these tests."""
+"""docker/docker-compose.yml on a real engine. `.ci/docker` provides one and runs these tests."""
 
 import contextlib
 import os
@@ -64,9 +64,9 @@ def commands():
     """The installed Composes. A user's own image is set aside meanwhile."""
     give_up = pytest.fail if os.environ.get("COMPOSE_TESTS_REQUIRED") else pytest.skip
     if not docker_succeeds("info"):
-        give_up("no Docker engine answers: run .ci/compose")
+        give_up("no Docker engine answers: run .ci/full docker")
     if "PYTEST_XDIST_WORKER" in os.environ:
-        give_up("the Docker containers have fixed names and ports: run .ci/compose")
+        give_up("the Docker containers have fixed names and ports: run .ci/full docker")
     if any(docker_succeeds("inspect", container(name)) for name in SERVICES):
         give_up("the Docker engine already has this cluster: take it down first")
     installed = compose_commands()

@@ -1,4 +1,4 @@
-"""The manual's steps for a host, under a real systemd in a container. `.ci/systemd` runs this.
+"""The manual's steps for a host, under a real systemd in a container. `.ci/docker` runs this.
 
 The cluster has one node, and its host is also the operator's machine.
 """
@@ -72,7 +72,7 @@ class Host:
 @pytest.fixture(scope="module")
 def machine():
     if not os.environ.get("COMPOSE_TESTS_REQUIRED"):
-        pytest.skip("needs a Docker engine and an image with systemd: run .ci/systemd")
+        pytest.skip("needs a Docker engine and an image with systemd: run .ci/full docker")
     name = f"coterie-systemd-{uuid.uuid4().hex[:8]}"
     try:
         docker(

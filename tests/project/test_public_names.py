@@ -2,14 +2,15 @@
 
 import ast
 import re
+from pathlib import Path
 
 import pytest
 
 import coterie
 
-from support.affected import imported_helpers
 from support.import_paths import import_paths
 
+SUPPORT = Path(__file__).parents[1] / "support"
 HARNESS = {"clusters", "healing", "ports", "processes"}
 """These helpers start nodes and programs for `conftest.py`. They may use any name."""
 
@@ -29,6 +30,13 @@ def public(root):
         return path in paths or (module in paths and name in words)
 
     return is_public
+
+
+def imported_helpers(statement):
+    """The files of `support/` that an import statement names."""
+    found = re.match(r"(?:from|import) support\b(?:\.(\w+)| import (.*))", statement)
+    names = re.findall(r"\w+", found[1] or found[2]) if found else []
+    return [path for name in names if (path := SUPPORT / f"{name}.py").exists()]
 
 
 def private_uses(source, public):

@@ -21,6 +21,8 @@ from coterie.protocols.replica.body_files import Ledger
 
 from support.reports import diagnosis_of
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 4
 
 

@@ -11,6 +11,8 @@ from coterie.protocols.plugin import Moment
 
 from support.zoned_site import GROUPS, Site
 
+pytestmark = pytest.mark.slow
+
 
 def new_site(layout, nodes=0, labelled=True, **settings):
     return Site(layout, nodes, labelled=labelled, **settings)

@@ -30,6 +30,8 @@ from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 from support.simulated_fleet import Fleet
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 3
 SOON_S = 0.1
 SETTINGS = QueueSettings(visibility_us=10_000_000)
@@ -105,7 +107,6 @@ def test_full_queues_take_turns_and_only_the_room_is_delivered():
     assert (site.total("delivered"), site.total("leased"), len(worker.held)) == (22, 2, 2)
 
 
-@pytest.mark.slow
 def test_more_full_queues_than_a_response_lists_all_get_their_turn():
     site = Site()
     site.put(*NAMES, count=10)
@@ -179,7 +180,6 @@ def test_an_urgent_message_that_another_took_lends_no_priority_to_its_queue():
 
 
 @pytest.mark.parametrize("backlog", [False, True])
-@pytest.mark.slow
 def test_idle_and_full_workers_only_renew_each_partition(backlog):
     site = Site()
     for _ in range(5):
@@ -243,7 +243,6 @@ def test_the_shares_of_full_and_dead_workers_do_not_starve(count, each_s):
     assert set(worker.finish(2 * len(names), each_s, within_s=SOON_S)) == set(names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_no_message_waits_beside_a_worker_with_room(seed):
     site, source, names = Site(), random.Random(seed), [*NEIGHBOURS[:4], B, C]
@@ -462,7 +461,6 @@ def test_an_offer_that_overtakes_an_older_response_is_not_lost(monkeypatch):
     assert worker.finish(within_s=SOON_S) == [A]
 
 
-@pytest.mark.slow
 def test_a_poison_message_takes_none_of_other_queues_with_it():
     site, names = Site(), [A, A2, B, C]
     site.put(*names)

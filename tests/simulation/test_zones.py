@@ -11,6 +11,8 @@ from coterie.protocols.records import NOOP
 
 from support.zoned_site import GROUPS, Site
 
+pytestmark = pytest.mark.slow
+
 
 def test_no_step_of_an_addition_or_a_removal_depends_on_one_zone():
     site = Site("abcabc", nodes=3)
@@ -138,7 +140,6 @@ def test_an_idle_cluster_knows_its_round_trips():
     site.until(lambda: not site.warnings(), within_s=0.5)  # An entry may be on its way.
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 4, 5, 6])
 def test_clients_are_served_while_a_zone_is_lost(nodes):
     assert simulate(nodes, Options(seconds=2, nodes=nodes, one_fault="zone")).faults == {"zone": 1}

@@ -10,8 +10,6 @@ import pytest
 
 from coterie.nodes.local.launcher import Launcher
 
-from support.tiers import is_deterministic, mirrored
-
 TAIL_BYTES = 8_000
 
 
@@ -54,7 +52,7 @@ class NodeLogs:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Function):
         report = yield
-        if report.failed and not is_deterministic(mirrored(item.nodeid.removeprefix("tests/"))):
+        if report.failed:
             paths = [path for directory in self._running for path in directory.glob("*.log")]
             if own := (item.funcargs or {}).get("tmp_path"):  # nodes started by a command
                 paths += [*own.rglob("*.log"), *own.rglob("output")]

@@ -25,6 +25,8 @@ from support.ports import find_free
 from support.processes import eventually
 from support.slow_links import Relays
 
+pytestmark = pytest.mark.slow
+
 FREE = "tcp://127.0.0.1:*"
 NODE, ADMIN = key_files.new_cluster()
 USER = ADMIN.issue("web")

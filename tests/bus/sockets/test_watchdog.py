@@ -16,6 +16,8 @@ from coterie.bus.node_sockets import NodeSockets
 from support.clusters import new_cluster
 from support.processes import eventually
 
+pytestmark = pytest.mark.slow
+
 FREE = "tcp://127.0.0.1:*"
 LIMIT_S = 0.4
 
@@ -212,7 +214,6 @@ def test_a_large_frame_on_a_slow_link_is_not_cut_off(large):
         with_rig(test)()
 
 
-@pytest.mark.slow
 def test_a_large_response_arrives_where_the_kernel_counts_no_bytes(monkeypatch):
     async def test(rig):
         client, _ = await rig.client_and_node()
@@ -297,7 +298,6 @@ async def test_each_connection_that_is_never_acknowledged_is_replaced(rig):
     await eventually(replaced_thrice, "three new connections")
 
 
-@pytest.mark.slow
 @with_rig
 async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
     cluster = rig.stack.enter_context(new_cluster(1))

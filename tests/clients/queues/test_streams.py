@@ -40,6 +40,8 @@ from coterie.protocols.queue.state.pace import Pace
 from support.client_harness import ENDPOINTS
 from support.queue_harness import PLAIN, QueueClient, QueueCluster, Upgraded, bodies
 
+pytestmark = pytest.mark.slow
+
 SHORT = QueueSettings(visibility_us=2_000_000)
 
 

@@ -14,6 +14,8 @@ from support.clusters import new_cluster
 from support.processes import until
 from support.queue_harness import FixedDemand
 
+pytestmark = pytest.mark.slow
+
 JOBS = 600
 
 

@@ -13,6 +13,8 @@ from coterie.protocols.mesi.messages import Read, ReadMany
 
 from support.processes import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("through_node_cache", [False, True])
 def test_reads_with_a_value_are_counted(cluster, client, name, through_node_cache):

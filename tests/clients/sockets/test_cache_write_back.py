@@ -18,6 +18,8 @@ from coterie.protocols.placement.ring import partition_of
 
 from support.processes import clean_environment, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def no_timer(monkeypatch):
@@ -134,7 +136,6 @@ def test_dirty_lines_are_written_back_at_exit_but_not_by_a_forked_child(cluster)
     assert stored == {"sync": b"new", "async": b"new", "child": b"parent"}
 
 
-@pytest.mark.slow
 def test_close_writes_back_to_a_new_home(whole, name, no_timer):
     home = whole.leader(partition_of(f"{name}/k", 12))
     with whole.client(timeout=30) as client:

@@ -22,6 +22,8 @@ from coterie.clients.runtime import loop_thread
 
 from support.processes import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 
 def moments(use: Callable[[], None]) -> Iterator[int]:
     """Call `use` again and again, interrupted one moment later each time, until it is not."""

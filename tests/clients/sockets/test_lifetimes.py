@@ -15,6 +15,8 @@ from coterie.clients.runtime.context import SharedContext
 from support.client_sockets import all_closed, sockets_of
 from support.processes import DEADLINE_S, ended, line, until, user_program
 
+pytestmark = pytest.mark.slow
+
 FORK = """
 def raises(kind, function):
     try:

@@ -19,6 +19,8 @@ from coterie.clients.runtime.context import SharedContext
 
 from support.processes import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_client_begun_while_no_descriptor_was_left_recovers(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch

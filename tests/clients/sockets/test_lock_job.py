@@ -48,7 +48,10 @@ os.execvp(sys.argv[1], sys.argv[1:])
 WORK = """sh -c 'echo "worker=$$;"; exec sleep 100'"""
 LOCK = f"{sys.executable} wrapper.py"
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses setsid and /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="uses setsid and /proc"),
+]
 
 
 class Terminal:
@@ -157,7 +160,6 @@ def test_the_job_ends_when_the_wrapper_fails(terminal):
     assert not alive(worker)
 
 
-@pytest.mark.slow
 def test_a_child_that_ignores_sigterm_is_killed(terminal):
     terminal.start(f"(trap '' TERM; {WORK})")
     wrapper = terminal.pid("wrapper")

@@ -25,7 +25,7 @@ from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, ended, script, until
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*returned but not cached")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*returned but not cached")]
 
 WAITERS = 4
 
@@ -232,7 +232,6 @@ def test_callers_behind_invalidations_do_not_take_turns(callers, queue, expected
     assert results(calls) == expected
 
 
-@pytest.mark.slow
 def test_callers_do_not_take_turns_at_a_full_cache(name):
     with (
         new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": str(2**20)}) as cluster,
@@ -360,7 +359,6 @@ coterie.Client({}, session_ttl=2).cache({!r}).memoize()(os.getpid)()
 """
 
 
-@pytest.mark.slow
 def test_a_pause_just_before_the_write_undoes_no_invalidation(cluster, client, name, tmp_path):
     function = client.cache(name).memoize()(os.getpid)
     with script(PAUSED.format(list(cluster.endpoints), name), tmp_path) as program:

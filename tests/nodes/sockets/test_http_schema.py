@@ -1,18 +1,13 @@
-"""Third-party tools work with the OpenAPI document of real nodes.
+"""Third-party tools work with the OpenAPI document of real nodes."""
 
-OPENAPI_TOOLS is the bin folder of an environment that has them. `.ci/full nodes` creates one.
-"""
-
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from support.clusters import new_cluster
+from support.environments import Environment
 from support.http_client import http_request
 
-TOOLS = os.environ.get("OPENAPI_TOOLS")
 CONFIGURATION = """
 hooks = "hooks"
 
@@ -37,11 +32,15 @@ def before_call(context, case, kwargs):
             case.body, case.media_type = {**body, "timeout": 0.05}, "application/json"
 """
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not TOOLS, reason="run '.ci/full nodes'"),
-]
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def tools(tmp_path_factory):
+    """A separate environment, because the generator pins libraries that the tests use too."""
+    environment = Environment(tmp_path_factory.mktemp("tools"))
+    environment.install("openapi-python-client>=0.29", "schemathesis>=4.32")
+    return environment
 
 
 @pytest.fixture
@@ -53,33 +52,31 @@ def own_cluster(tmp_path):
         yield cluster
 
 
-def run(folder, command, *more):
-    env = {**os.environ, "PYTHONPATH": str(folder), "NO_PROXY": "*"}
-    env["PATH"] = TOOLS + os.pathsep + env["PATH"]
-    arguments = [*command.split(), *map(str, more)]
-    done = subprocess.run(arguments, cwd=folder, env=env, capture_output=True, text=True)
-    print(done.stdout, done.stderr)
-    assert done.returncode == 0
+@pytest.fixture
+def run(tools, tmp_path):
+    def run(command, *more):
+        tools.run(*command.split(), *more, cwd=tmp_path, PYTHONPATH=tmp_path, NO_PROXY="*")
+
+    return run
 
 
-def test_a_generated_client_works_off_a_queue_while_a_node_is_killed(own_cluster, tmp_path, root):
+def test_a_generated_client_works_off_a_queue_while_a_node_is_killed(run, own_cluster, root):
     generate = "openapi-python-client generate --meta none --output-path generated"
-    run(tmp_path, generate, "--fail-on-warning", "--path", "openapi.json")
+    run(generate, "--fail-on-warning", "--path", "openapi.json")
     with own_cluster.client() as client:
         queue = client.queue("tenant/jobs")
         leader = own_cluster.leader(queue.stats()["partition"])
         urls = own_cluster.http[leader:] + own_cluster.http[:leader]
         program = Path(root, "tests/support/generated_worker.py")
-        run(tmp_path, "python -P", program, queue.name, own_cluster.pid(leader), *urls)
+        run("python -P", program, queue.name, own_cluster.pid(leader), *urls)
         assert not queue.delete()
 
 
-def test_schemathesis_finds_no_fault(own_cluster, tmp_path):
+def test_schemathesis_finds_no_fault(run, own_cluster, tmp_path):
     url = own_cluster.http[1]
     (tmp_path / "hooks.py").write_text(SHORT_WAITS)
     (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
     run(
-        tmp_path,
         f"schemathesis run openapi.json --url {url} --phases coverage,fuzzing "
         "--max-examples 20 --seed 1 --suppress-health-check all --request-timeout 60 --no-color "
         "--exclude-operation-id subscribe",  # Its response never ends.

@@ -59,7 +59,7 @@ from support.redis_server import (
     redis_server,
 )
 
-pytestmark = NEEDED
+pytestmark = [pytest.mark.slow, NEEDED]
 
 CLUSTER = 0xC07E
 PARTITION = 7
@@ -709,7 +709,6 @@ def sentinel_url(*sentinels):
     return f"redis+sentinel://{hosts}/main/0?sentinel_password=watch"
 
 
-@pytest.mark.slow
 def test_a_sentinel_failover_is_followed():
     async def test(old):
         with redis_replica(old) as new, redis_sentinel(old) as sentinel:
@@ -754,7 +753,6 @@ def test_the_sentinel_with_the_highest_epoch_is_believed():
     on_server(test)
 
 
-@pytest.mark.slow
 def test_a_redis_cluster_gets_the_same_checks():
     async def test(servers, spare):
         spare.client.execute_command("CLUSTER ADDSLOTS", 0)
@@ -1006,7 +1004,6 @@ def wait_for_cluster(server):
     until(lambda: b"state:ok" in server.client.execute_command("CLUSTER", "INFO"), "a cluster")
 
 
-@pytest.mark.slow
 def test_a_redis_cluster_is_found_again_at_new_addresses():
     async def test(server):
         server.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
@@ -1027,7 +1024,6 @@ def test_a_redis_cluster_is_found_again_at_new_addresses():
         asyncio.run(test(server))
 
 
-@pytest.mark.slow
 def test_a_slot_moves_key_by_key_to_a_new_server():
     async def test(source, target):
         async def attempt(task):

@@ -11,6 +11,8 @@ from coterie.clients.cli import common
 
 from support.processes import coterie
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def queue(cluster):

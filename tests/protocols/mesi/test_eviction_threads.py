@@ -12,6 +12,8 @@ import pytest
 from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
 from coterie.protocols.mesi.cacher.eviction import POLICIES, Eviction, Generation, Lease, Line
 
+pytestmark = pytest.mark.slow
+
 FOREVER = float("inf")
 
 

@@ -17,6 +17,8 @@ from coterie.protocols.records import EntryRecord
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Sold, capped, code, raising, sell, stopped
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = code(), code(b"new", apply=capped)
 SEVEN = tuple(f"n{number}" for number in range(7))
 
@@ -67,7 +69,6 @@ def test_the_old_code_returns_after_an_edit_has_served_another_partition():
     assert_whole(cluster, {old: 8, new: 5})
 
 
-@pytest.mark.slow
 def test_one_node_with_the_edit_heals_replicas_that_returned_at_once():
     cluster, old, new = split_history()
     cluster.restart(OLD)
@@ -81,7 +82,6 @@ def test_one_node_with_the_edit_heals_replicas_that_returned_at_once():
     assert_whole(cluster, {old: 8, new: 5})
 
 
-@pytest.mark.slow
 def test_an_edit_gives_way_to_a_resync_under_load():
     cluster, _, new = split_history()
     node = next(node for node in holders(cluster, new) if node != cluster.leader(new))
@@ -148,7 +148,6 @@ def test_replicas_that_have_no_state_to_give_keep_their_leader():
     assert group.log.last_index == cluster.engines[cluster.leader(1)].log.groups[1].log.last_index
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 7])
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_rollout_serves_while_it_waits_for_a_dead_member(size, is_removed):
@@ -247,7 +246,6 @@ def test_a_node_offers_no_edit_before_it_has_replayed_its_partitions():
     assert not any("code" in name for name, _ in cluster.engines["n0"].log._offered())
 
 
-@pytest.mark.slow
 def test_a_harmless_edit_serves_throughout_and_comes_into_force_last():
     cluster = Engines(OLD, nodes=SEVEN, partitions=3)
     for sold, node in enumerate(SEVEN):
@@ -261,7 +259,6 @@ def test_a_harmless_edit_serves_throughout_and_comes_into_force_last():
     assert all(engine.hosted.code.should_lead() for engine in cluster.engines.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("group", [0, 1])
 def test_the_old_code_returns_with_that_of_a_plugin_whose_edit_came_into_force(group):
     before, after = code(b"old", group), code(b"new", group)

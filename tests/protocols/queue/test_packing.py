@@ -17,6 +17,8 @@ from support.backlog_leader import Leader
 from support.queue_history import History
 from support.queue_partition import SECOND, Partition
 
+pytestmark = pytest.mark.slow
+
 DAY = 86_400 * SECOND
 
 

@@ -44,6 +44,8 @@ from coterie.protocols.queue.state import queue as queue_module
 
 from support.queue_partition import SECOND, VERBS, Partition
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("p", "q")
 
 

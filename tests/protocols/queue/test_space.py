@@ -29,6 +29,8 @@ from support.backlog_leader import BODIES, KIB, Leader
 from support.queue_leader import come, put
 from support.queue_partition import SECOND
 
+pytestmark = pytest.mark.slow
+
 LATER = {"delay_us": 900 * SECOND}
 
 
@@ -56,7 +58,6 @@ def fill_short_queues(env, count, **row):
     env.wait(SURVEY_S)
 
 
-@pytest.mark.slow
 def test_dedup_ids_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
     env.fill(**LATER)
@@ -79,7 +80,6 @@ def test_other_workers_do_not_use_up_an_allowance():
 
 
 @pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, LATER)])
-@pytest.mark.slow
 def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
     env = Leader(memory_bytes=128 * KIB)
     env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
@@ -89,7 +89,6 @@ def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
     assert env.put(b"hello", name="short").ids
 
 
-@pytest.mark.slow
 def test_a_limit_from_the_pool_has_a_small_overdraft():
     env = Leader(memory_bytes=128 * KIB)
     env.allowances.queues.set_limit(128 * KIB)
@@ -124,7 +123,6 @@ def test_puts_in_flight_count_towards_an_allowance():
 
 
 @pytest.mark.parametrize("row", [LATER, {"group": "g"}, {"headers": (("", ""),) * 9, **LATER}])
-@pytest.mark.slow
 def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
     env = Leader(memory_bytes=32 * KIB)
     outcomes = set()

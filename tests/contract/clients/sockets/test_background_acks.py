@@ -10,6 +10,8 @@ import coterie
 from support.clusters import new_cluster
 from support.processes import ended, until, user_program
 
+pytestmark = pytest.mark.slow
+
 JOBS = 600
 
 
@@ -121,7 +123,6 @@ def test_groups_stay_in_order_and_one_at_a_time(client, name):
     assert max(leased) <= len(seen)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("max_deliveries", [1, 2, 3])
 def test_only_the_poison_becomes_a_dead_letter(cluster, watcher, name, max_deliveries):
     queue = watcher.queue(name, visibility=0.5, max_deliveries=max_deliveries)

@@ -15,6 +15,8 @@ from coterie.__main__ import cli
 
 from support.processes import clean_environment, coterie, until
 
+pytestmark = pytest.mark.slow
+
 NODES = {"node1", "node2", "node3"}
 """Statistics and traces leave out a node that does not respond within half a second."""
 

@@ -7,6 +7,8 @@ import pytest
 
 import coterie
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[{}, {"durable": False}], ids=["durable", "volatile"])
 def caches(cluster, request):

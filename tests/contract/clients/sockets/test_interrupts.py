@@ -21,6 +21,8 @@ import coterie
 
 from support.processes import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 
 def moments(use: Callable[[], None]) -> Iterator[int]:
     """Call `use` again and again, interrupted one moment later each time, until it is not."""

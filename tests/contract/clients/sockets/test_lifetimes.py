@@ -14,6 +14,8 @@ import coterie
 from support.clusters import new_cluster
 from support.processes import DEADLINE_S, ended, until, user_program
 
+pytestmark = pytest.mark.slow
+
 
 def test_objects_that_outlive_their_modules_end_without_an_error(cluster, name):
     source = f"""
@@ -135,7 +137,6 @@ def test_a_holder_from_before_a_close_does_not_release_anothers_permit(cluster, 
             assert client.semaphore(name, 1).locked()
 
 
-@pytest.mark.slow
 def test_a_childs_thread_hands_its_permit_to_the_thread_that_forked(cluster, name):
     program = """
 import os, threading
@@ -166,7 +167,6 @@ def test_reopening_waits_for_a_close_that_is_under_way(cluster, name):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_a_replaced_cluster_fails_waits_and_serves_later_calls(caplog):
     handled, lost = [], threading.Event()
     with new_cluster(1) as own, ThreadPoolExecutor() as pool, own.client() as client:

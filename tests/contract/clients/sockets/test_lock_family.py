@@ -17,6 +17,8 @@ import coterie
 
 from support.processes import DEADLINE_S, side_by_side, until
 
+pytestmark = pytest.mark.slow
+
 
 def edges(client: coterie.Client, prefix: str) -> list[Any]:
     """The wait graph without what other tests left in the shared cluster."""

@@ -11,6 +11,8 @@ from coterie.__main__ import cli, main
 
 from support.http_client import http_request
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def queue(cluster):

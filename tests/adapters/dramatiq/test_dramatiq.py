@@ -1,4 +1,4 @@
-"""What the Dramatiq adapter does beyond Dramatiq's own tests, which `.ci/dramatiq` runs."""
+"""What the Dramatiq adapter does beyond Dramatiq's own tests, which `tests/frameworks` runs."""
 
 import math
 import uuid

@@ -1,4 +1,4 @@
-"""Runs taskiq's tests on coterie, from its unpacked source. `.ci/taskiq` starts this.
+"""Runs taskiq's tests on coterie, from its unpacked source.
 
 taskiq has no suite for brokers. Its tests use two in-memory brokers, and this replaces both. Only
 the files in `FILES` run: the others send no task through a broker, use mocks, or test the in-memory

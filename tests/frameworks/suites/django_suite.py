@@ -1,4 +1,4 @@
-"""Runs Django's tests of `django.tasks` on coterie, from its source. `.ci/django` starts this.
+"""Runs Django's tests of `django.tasks` on coterie, from its source.
 
 The tests name Django's two backends. Each becomes coterie's, with the one trait that they rely on.
 """

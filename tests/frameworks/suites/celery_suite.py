@@ -1,6 +1,6 @@
 """Starts the servers for Celery's integration tests, and is the pytest plugin that selects them.
 
-`.ci/celery` runs this in Celery's unpacked source. A skip that is not listed here is a failure.
+It runs in Celery's unpacked source. A skip that is not listed here is a failure.
 """
 
 import contextlib

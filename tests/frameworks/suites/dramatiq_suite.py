@@ -1,4 +1,4 @@
-"""Runs Dramatiq's tests on coterie, from its unpacked source. `.ci/dramatiq` starts this.
+"""Runs Dramatiq's tests on coterie, from its unpacked source.
 
 The source distribution lacks `conftest.py`, `common.py` and the folder `tests/middleware`. So the
 fixtures are defined here, and each broker or backend that they name is coterie's.

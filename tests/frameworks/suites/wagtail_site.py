@@ -1,4 +1,4 @@
-"""Checks a Wagtail site's search after edits and faults. `.ci/wagtail` starts this.
+"""Checks a Wagtail site's search after edits and faults.
 
 The site has the settings of docs/django-tasks.md. While `wagtail_editor.py` works, a node, a worker
 and the web process are killed, and the web process loses the cluster. The search must then find
@@ -174,7 +174,7 @@ def main():
     options = parser.parse_args()
     expected = {f"old{number}x": [] for number in range(options.pages)}
     expected |= {f"new{number}x": [f"page-{number}"] for number in range(options.pages)}
-    guide = (HERE.parent / "docs/django-tasks.md").read_text()
+    guide = (HERE.parents[2] / "docs/django-tasks.md").read_text()
     failures = 0
     with tempfile.TemporaryDirectory() as name, postgres() as port:
         folder = Path(name)

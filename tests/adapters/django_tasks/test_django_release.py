@@ -7,6 +7,7 @@ import pytest
 from support.clusters import new_cluster
 from support.processes import until
 from support.releases import PREVIOUS, Installation
+from support.worker_sites import with_tasks_package
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
 
@@ -43,7 +44,7 @@ class Site:
         self._installation.env["DJANGO_SETTINGS_MODULE"] = "settings"
         self._installation.env["COTERIE_ENDPOINTS"] = cluster.endpoints[0]
         (directory / "settings.py").write_text(SETTINGS)
-        (directory / "shop.py").write_text(TASKS)
+        (directory / "shop.py").write_text(with_tasks_package(TASKS))
         self._installation.run("-m", "django", "migrate")
 
     def run(self, program):
@@ -59,7 +60,6 @@ class Site:
 
 
 def test_each_release_runs_and_reads_the_others_tasks(old_source, tmp_path):
-    pytest.importorskip("django.tasks")
     with new_cluster(1) as cluster, cluster.client() as client:
         old, new = Site(tmp_path / "old", cluster, old_source), Site(tmp_path / "new", cluster)
         where = "import coterie, os; print(os.path.realpath(coterie.__path__[0]))"

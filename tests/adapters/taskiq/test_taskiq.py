@@ -1,4 +1,4 @@
-"""What the taskiq adapter does beyond taskiq's own tests, which `.ci/taskiq` runs."""
+"""What the taskiq adapter does beyond taskiq's own tests, which `tests/frameworks` runs."""
 
 import asyncio
 import contextlib
