@@ -21,10 +21,11 @@ from ...clients.cli.common import Failed
 from ..harness import options
 from ..harness.runs import in_turns
 from .report import OURS, Comparison, Row, as_times, html, show, show_sweep, summarize, worst_first
+from .sweep import drain, group_send, mixed_jobs
 from .sweep.rows import CELLS, INTERFACES
 from .sweep.runner import measure_cells
 from .systems.base import System
-from .workloads import WORKLOADS, Workload
+from .workloads import WORKLOADS, Measure, Workload
 
 RIVALS = {
     "redis": "redis-server",
@@ -43,6 +44,13 @@ SWEEP = {
     for interface in [INTERFACES[cell.interface]]
 } | {name: workload for name, workload in WORKLOADS.items() if name.endswith("_processes")}
 ALL = WORKLOADS | SWEEP
+
+MEASURES: dict[str, Measure] = {
+    **{name: partial(drain.rate, name) for name in drain.TASKS_PER_SECOND},
+    "group_send": group_send.rate,
+    "mixed_jobs": mixed_jobs.figures,
+}
+"""The functions that `WORKLOADS` cannot name, because the sweep imports that table."""
 
 
 @click.command()
@@ -184,7 +192,7 @@ def measure(
     steps = itertools.count(1)
 
     def once(workload: str, name: str) -> list[float]:
-        system, function = systems[name], WORKLOADS[workload].measure
+        system, function = systems[name], WORKLOADS[workload].measure or MEASURES.get(workload)
         with explained(f"{workload} failed on {name}"):
             figure = function(system, seconds) if function else getattr(system, workload)(seconds)
             found = runner.run(figure) if asyncio.iscoroutine(figure) else figure

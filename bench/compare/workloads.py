@@ -1,7 +1,7 @@
 """The rows of the comparison, their data, and the load of each.
 
 To add a row, list it in `WORKLOADS`. Give it a `measure` function, or else give coterie and each of
-its rivals a method of the row's name.
+its rivals a method of the row's name. A function of `sweep/` goes into `MEASURES` in `command.py`.
 """
 
 from __future__ import annotations

@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import multiprocessing
+import time
 
 import pytest
 
 from coterie.bench.compare import command, report
+from coterie.bench.compare.sweep.apis.base import Backlog
 from coterie.bench.compare.sweep.features import FEATURES, Trial
 from coterie.bench.compare.sweep.rows import CELLS, INTERFACES
 
@@ -70,6 +73,18 @@ def test_a_feature_fails_if_its_calls_do_nothing(name):
     assert memory.values == {}
     with pytest.raises(RuntimeError):
         run(Idle(), Memory())
+
+
+def test_a_backlog_is_timed_across_the_processes_of_a_worker(capfd):
+    task, printed = Backlog(warm_up=2, size=5).task(), {}
+    for number in range(1, 7):
+        began = time.monotonic()
+        process = multiprocessing.get_context("fork").Process(target=task)
+        process.start()
+        process.join()
+        if line := capfd.readouterr().out:
+            printed[number] = began < float(line) < time.monotonic()
+    assert printed == {2: True, 5: True}
 
 
 def test_every_listed_feature_has_a_row():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import signal
 import tempfile
 from collections import deque
@@ -12,13 +13,14 @@ from functools import partial
 from itertools import groupby
 
 import click
+import msgspec
 
-from ...harness.processes import Worker, WorkerFailed
+from ...harness.processes import Worker, WorkerFailed, WorkerFunction
 from ...harness.runs import in_turns
 from ..report import MICROSECONDS, OURS, Row, row_of
 from ..systems.base import System
 from . import trials
-from .apis.base import Site
+from .apis.base import Backlog, Site
 from .rows import CELLS, INTERFACES
 
 
@@ -37,8 +39,9 @@ def measure_cells(
                 for name, system in chosen.items():
                     if interface.is_volatile:
                         stack.enter_context(system.without_log())
-                    started = _worker(name, system, list(left), seconds, pairs)
-                    workers[name] = stack.enter_context(started)
+                    site = stack.enter_context(site_of(system))
+                    load = trials.SweepLoad(site, system.pids(), list(left), seconds, pairs)
+                    workers[name] = stack.enter_context(process_group(trials.run, load))
                 try:
                     while left:
                         row = left.popleft()
@@ -54,30 +57,37 @@ def measure_cells(
 
 
 @contextlib.contextmanager
-def _worker(
-    name: str, system: System, rows: list[str], seconds: float, pairs: int
-) -> Iterator[Worker]:
+def site_of(system: System, backlog: Backlog | None = None) -> Iterator[Site]:
     with tempfile.TemporaryDirectory(prefix="coterie-compare-") as directory:
-        site = Site(name, system.urls(), system.http, directory)
-        load = trials.SweepLoad(site, system.pids(), rows, seconds, pairs)
-        with Worker(trials.run, load) as worker:
-            try:
-                yield worker
-            finally:
-                with contextlib.suppress(ProcessLookupError):  # A framework's worker may be left.
-                    os.killpg(worker.process.pid, signal.SIGKILL)
+        queue = f"q{secrets.token_hex(16)}"
+        yield Site(system.name, system.urls(), system.http, directory, queue, backlog)
+
+
+@contextlib.contextmanager
+def process_group(function: WorkerFunction, load: msgspec.Struct) -> Iterator[Worker]:
+    with Worker(function, load) as worker:
+        try:
+            yield worker
+        finally:
+            with contextlib.suppress(ProcessLookupError):  # A framework's worker may be left.
+                os.killpg(worker.process.pid, signal.SIGKILL)
+
+
+def reply(worker: Worker) -> list[float]:
+    """Read the figures of a line that `trials.py` describes, or raise its failure."""
+    word, _, rest = worker.expect("").partition(" ")
+    if word not in ("ready", "done"):
+        raise WorkerFailed(rest or "its process exited; see its message above")
+    return list(map(float, rest.split()))
 
 
 def _measure(row: str, workers: Mapping[str, Worker], pairs: int) -> Row:
-    def reply(name: str) -> list[float]:
-        word, _, rest = workers[name].expect("").partition(" ")
-        if word not in ("ready", "done"):
-            raise WorkerFailed(f"on {name}: {rest or 'its process exited; see its message above'}")
-        return [round(float(figure), 3) for figure in rest.split()]
-
     def one_round(name: str) -> list[float]:
         workers[name].signal()
-        return reply(name)
+        try:
+            return [round(figure, 3) for figure in reply(workers[name])]
+        except WorkerFailed as error:
+            raise WorkerFailed(f"on {name}: {error}") from error
 
     # One at a time, because each measures how many calls fit into a round.
     for name in workers:

@@ -16,7 +16,7 @@ import resource
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from typing import Any
 
 import msgspec
@@ -24,7 +24,7 @@ import msgspec
 from ...harness.worker import Parent
 from .apis.base import SITE, Api, Site
 from .features import FEATURES, Size, Trial
-from .rows import CELLS, INTERFACES, Cell
+from .rows import CELLS, INTERFACES, Cell, Interface
 
 ROUND_BYTES_MAX = 32_000_000
 """Limits the data that a round prepares, and so its calls."""
@@ -78,36 +78,55 @@ def _cpu_clocks(servers: list[int]) -> Iterator[int]:
 
 def run(load: SweepLoad, parent: Parent) -> None:
     interface = INTERFACES[CELLS[load.rows[0]].interface]
-    path = interface.api if load.site.is_ours else interface.peer_api or interface.api
-    module, name = path.split(".")
-    # These would send the load to the caller's own servers.
+    with failure_reported():
+        kind = api_class(interface, load.site)
+        with framework_worker(kind, load.site) as worker:
+            rows = _run_rows(load, parent, kind, interface.is_async, worker is not None)
+            complete(rows, interface.is_async)
+
+
+def api_class(interface: Interface, site: Site) -> type[Api]:
+    """Import the class, and clear the variables that would send its load to the caller's own
+    servers."""
     for variable in [one for one in os.environ if one.startswith(("COTERIE_", "CELERY_"))]:
         del os.environ[variable]
+    path = interface.api if site.is_ours else interface.peer_api or interface.api
+    module, name = path.split(".")
+    kind: type[Api] = getattr(importlib.import_module(f".apis.{module}", __package__), name)
+    return kind
+
+
+@contextlib.contextmanager
+def failure_reported() -> Iterator[None]:
     try:
-        kind = getattr(importlib.import_module(f".apis.{module}", __package__), name)
-        with _framework_worker(kind, load.site) as has_worker:
-            rows = _run_rows(load, parent, kind, interface.is_async, has_worker)
-            if interface.is_async:
-                asyncio.run(rows)
-            else:
-                with contextlib.suppress(StopIteration):
-                    rows.send(None)
+        yield
     except Exception as error:
         print("failed", " ".join(f"{type(error).__name__}: {error}".split()), flush=True)
 
 
+def complete(coroutine: Coroutine[Any, Any, None], is_async: bool) -> None:
+    if is_async:
+        asyncio.run(coroutine)
+    else:
+        with contextlib.suppress(StopIteration):
+            coroutine.send(None)
+
+
 @contextlib.contextmanager
-def _framework_worker(kind: type[Api], site: Site) -> Iterator[bool]:
+def framework_worker(
+    kind: type[Api], site: Site, stdout: int = subprocess.DEVNULL
+) -> Iterator[subprocess.Popen[bytes] | None]:
     if not (arguments := kind.worker(site)):
-        yield False
+        yield None
         return
     worker = subprocess.Popen(
         [sys.executable, "-P", "-W", "ignore", "-m", *arguments],
         env=os.environ | {SITE: msgspec.json.encode(site).decode()},
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
+        stdout=stdout,
+        bufsize=0,  # `select` would not see a buffered line.
     )
-    yield True  # After an error, the runner kills the process group.
+    yield worker  # After an error, the runner kills the process group.
     worker.terminate()
     worker.wait()
 

@@ -20,7 +20,7 @@ HOST = "127.0.0.1"
 
 
 class System(ABC):
-    """For a row without a `measure` function it has a method, plain or async, that takes the
+    """For a row that no function measures it has a method, plain or async, that takes the
     seconds and returns the figure. For the cache rows it has the context managers `async_cache`
     and, with a blocking client, `cache`. They yield an object with `get`, `get_many` and `set`.
 
@@ -36,6 +36,10 @@ class System(ABC):
     def __init__(self, stack: ExitStack) -> None:
         self.stack = stack
         self._servers: list[tuple[subprocess.Popen[bytes], Path]] = []
+
+    @property
+    def name(self) -> str:
+        return type(self).__name__.lower()
 
     @abstractmethod
     async def start(self) -> None:

@@ -10,7 +10,6 @@ from importlib.metadata import version
 from typing import Any
 
 from ...harness.clusters import temporary_cluster
-from .. import mixed_jobs
 from .. import workloads as w
 from .base import System
 
@@ -25,29 +24,6 @@ class Coterie(System):
         self.http = self.cluster.http[0]
         async with self.cluster.async_client(timeout=w.WAIT_S) as client:
             await client.cache("bench").set_many(dict.fromkeys(w.KEYS, w.VALUE))
-
-    def celery(self, seconds: float) -> float:
-        from ..celery import consume_rate
-
-        return consume_rate(self._broker_url(), seconds)
-
-    def dramatiq(self, seconds: float) -> float:
-        from ..dramatiq import consume_rate
-
-        return consume_rate(self._broker_url(), seconds)
-
-    async def taskiq(self, seconds: float) -> float:
-        from ..taskiq import consume_rate
-
-        return await consume_rate(self._broker_url(), seconds)
-
-    def _broker_url(self) -> str:
-        return ";".join(self.cluster.endpoints).replace("tcp", "coterie")
-
-    async def group_send(self, seconds: float) -> float:
-        from ..channels import group_send_rate
-
-        return await group_send_rate(self.urls(), seconds)
 
     @contextmanager
     def cache(self, volatile: bool) -> Iterator[Any]:
@@ -120,13 +96,13 @@ class Coterie(System):
             queue = client.queue("drained")
             return w.drain_rate(fill, drain, seconds)
 
-    def mixed_jobs(self, seconds: float) -> tuple[float, float]:
-        """There is no prefetch setting, so both rows get the same figure."""
+    @contextmanager
+    def filled_queue(self, name: str, bodies: list[bytes]) -> Iterator[None]:
         with self.cluster.client() as client:
-            queue = client.queue(mixed_jobs.QUEUE)
-            figure = mixed_jobs.time_over_ideal(queue.put_many, self.urls(), seconds)
+            queue = client.queue(name)
+            queue.put_many(bodies)
+            yield
             queue.delete()
-            return figure, figure
 
     async def lock_tasks(self, seconds: float) -> float:
         async with self.cluster.async_client() as client:

@@ -14,7 +14,6 @@ import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
 
 from ....nodes.ports import find_free
-from .. import mixed_jobs
 from .. import workloads as w
 from .base import HOST, System
 
@@ -128,15 +127,13 @@ class Rabbitmq(System):
                 lambda count: _fill(channel, "drained", [w.VALUE] * count), drain, seconds
             )
 
-    def mixed_jobs(self, seconds: float) -> tuple[float, ...]:
-        figures = []
+    @contextlib.contextmanager
+    def filled_queue(self, name: str, bodies: list[bytes]) -> Iterator[None]:
         with self._channel() as channel:
-            fill = partial(_fill, channel, mixed_jobs.QUEUE)
-            for prefetch in (1, PREFETCH):
-                channel.queue_declare(mixed_jobs.QUEUE, durable=True, arguments=QUORUM)
-                figures.append(mixed_jobs.time_over_ideal(fill, self.urls(), seconds, prefetch))
-                channel.queue_delete(mixed_jobs.QUEUE)
-        return tuple(figures)
+            channel.queue_declare(name, durable=True, arguments=QUORUM)
+            _fill(channel, name, bodies)
+            yield
+            channel.queue_delete(name)
 
     async def queue_latency(self, seconds: float) -> float:
         async def put(body: bytes) -> None:

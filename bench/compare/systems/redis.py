@@ -43,30 +43,6 @@ class Redis(System):
     def _async_client(self) -> Any:
         return redis.asyncio.Redis(host=HOST, port=self.port, max_connections=10_000)
 
-    def celery(self, seconds: float) -> float:
-        from ..celery import consume_rate
-
-        return consume_rate(self._broker_url(), seconds)
-
-    def dramatiq(self, seconds: float) -> float:
-        from ..dramatiq import consume_rate
-
-        return consume_rate(self._broker_url(), seconds)
-
-    async def taskiq(self, seconds: float) -> float:
-        from ..taskiq import consume_rate
-
-        return await consume_rate(self._broker_url(), seconds)
-
-    def _broker_url(self) -> str:
-        return f"redis://{HOST}:{self.port}"
-
-    async def group_send(self, seconds: float) -> float:
-        from ..channels import group_send_rate
-
-        with self.without_log():
-            return await group_send_rate(self.urls(), seconds)
-
     @contextmanager
     def without_log(self) -> Iterator[None]:
         with self._client() as client:

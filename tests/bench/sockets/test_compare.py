@@ -12,7 +12,8 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from coterie.bench.compare import command, mixed_jobs, report
+from coterie.bench.compare import command, report
+from coterie.bench.compare.sweep import mixed_jobs
 from coterie.bench.compare.sweep.rows import CELLS, INTERFACES
 from coterie.bench.compare.workloads import WORKLOADS
 
@@ -25,8 +26,9 @@ MISSING += [name for name in CLIENTS if not importlib.util.find_spec(name)]
 NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
 
 SMALL = """
-from coterie.bench.compare import celery, drain, processes, workloads
-celery.TASKS_PER_SECOND = drain.TASKS_PER_SECOND = 500
+from coterie.bench.compare import processes, workloads
+from coterie.bench.compare.sweep import drain
+drain.TASKS_PER_SECOND = dict.fromkeys(drain.TASKS_PER_SECOND, 500)
 processes.PROCESSES = 2
 workloads.RATE = 50
 workloads.BACKLOG_PER_SECOND = 2_000
@@ -93,6 +95,17 @@ def test_the_sweep_goes_on_after_a_row_that_fails(tmp_path, monkeypatch):
     assert run.exit_code == 1 and "repeat one with --row" in run.stderr
     assert list(found["workloads"]) == ["command.cancel"]
     assert "on redis: RuntimeError: a key has the wrong" in found["failures"]["command.set.100B"]
+
+
+@pytest.mark.slow
+@NEEDS_RIVALS
+def test_a_worker_that_exits_before_its_backlog_is_drained_is_reported(tmp_path, monkeypatch):
+    script = "import os, sys\nif 'dramatiq' in sys.orig_argv:\n    os._exit(1)\n"
+    (tmp_path / "sitecustomize.py").write_text(script)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    run = CliRunner().invoke(command.compare, "--only=dramatiq --seconds=0.05 --pairs=1")
+    assert run.exit_code == 1
+    assert "dramatiq failed on coterie: RuntimeError: the worker did not finish" in run.stderr
 
 
 @pytest.mark.slow

@@ -6,7 +6,10 @@ client it never suspends, and runs without an event loop.
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -19,13 +22,39 @@ POLL_S = 0.002
 """The interval of a library that can only poll."""
 
 
+class Backlog(msgspec.Struct):
+    """No-op tasks that store no results. The first `warm_up` of these `size` are not timed."""
+
+    warm_up: int
+    size: int
+
+    def task(self) -> Callable[[], None]:
+        """Return the task's body, which prints the times of the two tasks that bound the run."""
+        started = multiprocessing.get_context("fork").Value("q")  # A prefork pool shares it.
+
+        def noop() -> None:
+            with started.get_lock():
+                started.value = number = started.value + 1
+            if number in (self.warm_up, self.size):
+                os.write(1, b"%f\n" % time.monotonic())
+
+        return noop
+
+
+def echo(value: Any) -> Any:
+    return value
+
+
 class Site(msgspec.Struct):
-    """A running system. `urls` are coterie's endpoints, or the URL of a peer."""
+    """A running system. `urls` are coterie's endpoints, or the URL of a peer. `queue` is a new
+    name, for a framework's tasks."""
 
     system: str
     urls: list[str]
     http: str
     directory: str
+    queue: str
+    backlog: Backlog | None = None
 
     @classmethod
     def of_this_worker(cls) -> Site:
@@ -39,6 +68,10 @@ class Site(msgspec.Struct):
     def url(self) -> str:
         """The address as an adapter takes it."""
         return ";".join(self.urls).replace("tcp:", "coterie:")
+
+    def task(self) -> Callable[..., Any]:
+        """Return the body of a framework's only task."""
+        return self.backlog.task() if self.backlog else echo
 
 
 class Api:

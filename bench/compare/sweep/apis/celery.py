@@ -1,6 +1,5 @@
 # mypy: disable-error-code="import-untyped"
-"""Celery with results, and a prefork worker of two processes. Run as a module, this is that
-worker."""
+"""Celery, with a prefork worker of two processes. Run as a module, this is that worker."""
 
 from __future__ import annotations
 
@@ -12,12 +11,10 @@ from .....clients.contrib import celery as adapter  # noqa: F401  (registers the
 from .base import WAIT_S, Api, Site
 
 
-def application(url: str) -> Any:
-    def echo(value: Any) -> Any:
-        return value
-
-    app = celery.Celery(broker=url, backend=url)
-    app.task(name="echo", shared=False)(echo)
+def application(site: Site) -> Any:
+    app = celery.Celery(broker=site.url, backend=None if site.backlog else site.url)
+    app.conf.update(task_default_queue=site.queue, task_ignore_result=bool(site.backlog))
+    app.task(name="task", shared=False)(site.task())
     return app
 
 
@@ -27,19 +24,19 @@ class Celery(Api):
         return [__name__]
 
     async def open(self) -> Api:
-        self._echo = self.stack.enter_context(application(self.site.url)).tasks["echo"]
+        self._task = self.stack.enter_context(application(self.site)).tasks["task"]
         return self
 
-    def enqueue(self, text: str) -> Any:
-        return self._echo.delay(text)
+    def enqueue(self, *arguments: str) -> Any:
+        return self._task.delay(*arguments)
 
     def result(self, sent: Any) -> Any:
         return sent.get(timeout=WAIT_S)
 
     def chord(self, texts: list[str]) -> Any:
-        return self.result(celery.chord(map(self._echo.s, texts))(self._echo.s()))
+        return self.result(celery.chord(map(self._task.s, texts))(self._task.s()))
 
 
 if __name__ == "__main__":
     arguments = ["--quiet", "worker", "--concurrency=2", "--without-mingle"]
-    application(Site.of_this_worker().url).worker_main(arguments)
+    application(Site.of_this_worker()).worker_main(arguments)

@@ -1,13 +1,24 @@
+# mypy: disable-error-code="import-untyped"
 """Channels. The receiver has a layer of its own, so each message passes through the servers."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from ...channels import layer_for
 from .base import WAIT_S, Api
+
+
+def layer_for(urls: Sequence[str]) -> Any:
+    if urls[0].startswith("redis:"):
+        from channels_redis.core import RedisChannelLayer
+
+        return RedisChannelLayer(hosts=urls)
+    from .....clients.contrib.channels import ChannelLayer
+
+    return ChannelLayer(hosts=urls, keys="")
 
 
 class Channels(Api):

@@ -1,4 +1,4 @@
-"""Dramatiq with results and group callbacks, and one worker process with eight threads."""
+"""Dramatiq, with one worker process of eight threads."""
 
 from __future__ import annotations
 
@@ -19,15 +19,14 @@ REDIS = RedisBroker, RedisResultBackend, RedisRateLimiterBackend
 
 
 def actor_for(site: Site) -> Any:
-    def echo(text: str) -> str:
-        return text
-
     kinds: Any = OURS if site.is_ours else REDIS
-    broker, results, limiter = (kind(url=site.url) for kind in kinds)
-    broker.add_middleware(Results(backend=results))  # type: ignore[no-untyped-call]
-    broker.add_middleware(GroupCallbacks(limiter))  # type: ignore[no-untyped-call,unused-ignore]
+    broker = kinds[0](url=site.url)
+    if not site.backlog:
+        results, limiter = (kind(url=site.url) for kind in kinds[1:])
+        broker.add_middleware(Results(backend=results, store_results=True))  # type: ignore[no-untyped-call]
+        broker.add_middleware(GroupCallbacks(limiter))  # type: ignore[no-untyped-call,unused-ignore]
     dramatiq.set_broker(broker)
-    return dramatiq.actor(store_results=True)(echo)
+    return dramatiq.actor(queue_name=site.queue)(site.task())
 
 
 def set_up_worker() -> None:
@@ -40,19 +39,19 @@ class Dramatiq(Api):
         return ["dramatiq", f"{__name__}:set_up_worker", "--processes=1", "--log-file=/dev/null"]
 
     async def open(self) -> Api:
-        self._echo = actor_for(self.site)
-        self.stack.callback(self._echo.broker.close)
+        self._task = actor_for(self.site)
+        self.stack.callback(self._task.broker.close)
         return self
 
-    def enqueue(self, text: str) -> Any:
-        return self._echo.send(text)
+    def enqueue(self, *arguments: str) -> Any:
+        return self._task.send(*arguments)
 
     def result(self, sent: Any) -> Any:
         return sent.get_result(block=True, timeout=1000 * WAIT_S)
 
     def chord(self, texts: list[str]) -> Any:
         kind: Any = dramatiq.group
-        group, callback = kind(list(map(self._echo.message, texts))), self._echo.message("done")
+        group, callback = kind(list(map(self._task.message, texts))), self._task.message("done")
         group.add_completion_callback(callback)
         group.run()
         self.result(callback)

@@ -1,4 +1,4 @@
-"""taskiq with results, and one worker process. On Redis it uses the stream broker, which acks."""
+"""taskiq, with one worker process. On Redis it uses the stream broker, which acks."""
 
 from __future__ import annotations
 
@@ -10,17 +10,20 @@ from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
 from .....clients.contrib.taskiq import CoterieBroker, CoterieResultBackend
 from .base import POLL_S, WAIT_S, Api, Site
 
+OURS = CoterieBroker, CoterieResultBackend
+REDIS = RedisStreamBroker, RedisAsyncResultBackend
+
 
 def broker_for(site: Site) -> AsyncBroker:
-    async def echo(text: str) -> str:
-        return text
+    async def task(*arguments: Any) -> Any:  # A plain function would run in a thread.
+        return body(*arguments)
 
-    broker: AsyncBroker
-    if site.is_ours:
-        broker = CoterieBroker(site.url).with_result_backend(CoterieResultBackend(site.url))
-    else:
-        broker = RedisStreamBroker(site.url).with_result_backend(RedisAsyncResultBackend(site.url))
-    broker.register_task(echo, "echo")
+    body = site.task()
+    kind, results = OURS if site.is_ours else REDIS
+    broker: AsyncBroker = kind(site.url, queue_name=site.queue)
+    if not site.backlog:
+        broker = broker.with_result_backend(results(site.url))
+    broker.register_task(task, "task")
     return broker
 
 
@@ -38,11 +41,11 @@ class Taskiq(Api):
         broker = broker_for(self.site)
         await broker.startup()
         self.stack.push_async_callback(broker.shutdown)
-        self._echo = broker.get_all_tasks()["echo"]
+        self._task = broker.get_all_tasks()["task"]
         return self
 
-    def enqueue(self, text: str) -> Any:
-        return self._echo.kiq(text)
+    def enqueue(self, *arguments: str) -> Any:
+        return self._task.kiq(*arguments)
 
     async def result(self, sent: Any) -> Any:
         return (await sent.wait_result(POLL_S, WAIT_S)).return_value

@@ -19,14 +19,16 @@ from typing import Any
 
 import msgspec
 
-from ...clients.sync import Client
-from ..harness.processes import Worker, expect_all
-from ..harness.worker import Parent
+from ....clients.sync import Client
+from ...harness.processes import Worker, expect_all
+from ...harness.worker import Parent
+from ..report import OURS
 
 QUEUE = "mixed"
 RUNS = [(1_000, 0.0)] * 3 + [(100, 0.015)] * 8 + [(2, 1.0)] * 6
 """The number and seconds of consecutive jobs. A burst of one kind misleads a prefetch estimate."""
 JOINS_S, KILLED_S = 1.5, 3.0
+PREFETCHES = (1, 100)
 WAIT_S = 60.0
 POLL_S = 0.01
 
@@ -54,17 +56,22 @@ def ideal_s(jobs: Sequence[float], joins_s: float, killed_s: float) -> float:
     return max(idle_at)[0]
 
 
-def time_over_ideal(
-    fill: Callable[[list[bytes]], object], urls: Sequence[str], seconds: float, prefetch: int = 0
-) -> float:
+def figures(system: Any, seconds: float) -> tuple[float, ...]:
+    """Return one for each prefetch. coterie has no such setting, so its figures are the same."""
+    if system.name == OURS:
+        return (_time_over_ideal(system, seconds),) * len(PREFETCHES)
+    return tuple(_time_over_ideal(system, seconds, prefetch) for prefetch in PREFETCHES)
+
+
+def _time_over_ideal(system: Any, seconds: float, prefetch: int = 0) -> float:
     """Below a second, `seconds` scales all times down."""
     scale = min(1.0, seconds)
     jobs = durations(scale)
-    fill([b"%d %f" % job for job in enumerate(jobs)])
-    with contextlib.ExitStack() as stack:
+    bodies = [b"%d %f" % job for job in enumerate(jobs)]
+    with system.filled_queue(QUEUE, bodies), contextlib.ExitStack() as stack:
         log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "log")
         log.touch()
-        load = MixedLoad(urls, prefetch, str(log))
+        load = MixedLoad(system.urls(), prefetch, str(log))
         workers = [stack.enter_context(Worker(run, load)) for _ in range(4)]
         list(expect_all(workers, "ready"))
         began = time.monotonic()

@@ -1,4 +1,3 @@
-# mypy: disable-error-code="import-untyped"
 """The Channels row: one process sends to a group whose channels are spread over four others."""
 
 from __future__ import annotations
@@ -6,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import time
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
-from ..harness.processes import Worker, expect_all
-from ..harness.worker import Parent
-from .workloads import VALUE, WAIT_S
+from ...harness.loops import repeat_in_tasks
+from ...harness.processes import Worker, expect_all
+from ...harness.worker import Parent
+from ..systems.base import System
+from ..workloads import VALUE, WAIT_S
+from .apis.channels import layer_for
 
 PROCESSES = 4
 CHANNELS = 1_000
@@ -31,39 +31,25 @@ class GroupLoad(msgspec.Struct):
     group: str
 
 
-def layer_for(urls: Sequence[str]) -> Any:
-    if urls[0].startswith("redis:"):
-        from channels_redis.core import RedisChannelLayer
-
-        return RedisChannelLayer(hosts=urls)
-    from ...clients.contrib.channels import ChannelLayer
-
-    return ChannelLayer(hosts=urls, keys="")
-
-
-async def group_send_rate(urls: Sequence[str], seconds: float) -> float:
+async def rate(system: System, seconds: float) -> float:
     """Return the messages per second that reach every channel."""
-    load = GroupLoad(urls, secrets.token_hex(8))
-    layer = layer_for(urls)
+    load = GroupLoad(system.urls(), secrets.token_hex(8))
+    layer = layer_for(load.urls)
 
     async def burst() -> None:
         for number in range(BURST):
             await layer.group_send(load.group, {"type": "note", "number": number, "value": VALUE})
         list(expect_all(workers, "received"))
 
-    with contextlib.ExitStack() as stack:
+    with system.without_log(), contextlib.ExitStack() as stack:
         workers = [stack.enter_context(Worker(receive, load)) for _ in range(PROCESSES)]
         list(expect_all(workers, "ready"))
         for worker in workers:
             worker.signal()
         await burst()  # a warm-up
-        count = 0
-        started = time.perf_counter()
-        while (elapsed := time.perf_counter() - started) < seconds:
-            await burst()
-            count += BURST
+        bursts = await repeat_in_tasks([burst], seconds)
     await layer.close_pools()
-    return count / elapsed
+    return BURST * bursts.per_s
 
 
 async def receive(load: GroupLoad, parent: Parent) -> None:
