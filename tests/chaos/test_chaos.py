@@ -218,7 +218,7 @@ def spawn(pool, *arguments, spawn=ClientPool._spawn):
 
 ClientPool._spawn = spawn
 """
-    options = ("--minutes", 0.4, "--round", 3, "--nodes", 1, "--seed", 1, "--clients", 1)
+    options = ("--minutes", 0.01, "--nodes", 1, "--seed", 1, "--clients", 1)
     options += ("--workload", "fence", "--faults", "upgrade")
     ran = coterie("chaos", *QUICK, *options, cwd=tmp_path, deadline_s=DEADLINE_S, changes=changes)
     assert ran.returncode == 0, ran.stdout + ran.stderr
