@@ -9,6 +9,8 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 import coterie
 from coterie.clients.contrib import otel
 
+from support.processes import until
+
 
 @pytest.fixture(scope="module")
 def c(cluster):
@@ -62,7 +64,8 @@ def test_an_interrupt_in_the_sdk_leaves_nothing_held(c, jobs, provider, hook, sp
     interrupt_once(provider, hook, span)
     with pytest.raises(KeyboardInterrupt), c.lock(jobs.name):
         jobs.get().release()
-    assert not c.lock(jobs.name).locked()
+    # An interrupted release ends in the background, and a read can overtake it.
+    until(lambda: not c.lock(jobs.name).locked(), "the release")
     assert jobs.get(timeout=30).deliveries == 1
 
 
