@@ -10,6 +10,8 @@ import pytest
 from coterie.bench.harness import starvation
 from coterie.bench.harness.starvation import CpuWatch
 
+from support.processes import until
+
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
@@ -70,9 +72,12 @@ def test_the_kernel_tells_a_starved_process_from_a_sleeping_one():
             os.sched_setaffinity(process.pid, [min(os.sched_getaffinity(0))])
         began = time.monotonic()
         with CpuWatch(lambda: {name: one.pid for name, one in processes.items()}) as watch:
-            time.sleep(1.2)
-        assert watch.starved(began, among=["starved"])
-        assert not watch.starved(began, among=["idle"])
+
+            def starved():
+                return [name for name in scripts if watch.starved(began, among=[name])]
+
+            # The idle one also waits, but only while it starts.
+            until(lambda: starved() == ["starved", "rival"], "only the busy ones are starved")
     finally:
         for process in processes.values():
             process.kill()

@@ -79,6 +79,7 @@ class CryingSimulation(Simulation):
         self.scenario.caches.publication_loss = 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encode", [False, True])
 def test_a_simulated_publication_reaches_every_other_node(encode: bool) -> None:
     sim = CryingSimulation(7)

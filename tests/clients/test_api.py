@@ -95,6 +95,7 @@ def test_a_consumer_reports_a_fatal_error_to_the_loop(monkeypatch: pytest.Monkey
     assert isinstance(reported, dict) and isinstance(reported["exception"], coterie.Busy)
 
 
+@pytest.mark.slow
 def test_running_out_of_descriptors_raises_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "shared", context.SharedContext())
     monkeypatch.setattr(context, "SOCKETS_MAX", 2)
@@ -126,6 +127,7 @@ def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
     assert "closed" in str(reported.get(timeout=10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("near", [0, 10])
 @pytest.mark.parametrize("method", ["get", "get_many", "delete"])
 def test_close_wakes_a_thread_blocked_in_a_cache_call(method, near):

@@ -137,6 +137,7 @@ def test_redis_layout_opens_with_all_data(today, release, tmp_path):
             today.application("check", cluster.endpoints, release)
 
 
+@pytest.mark.slow
 @WITH_USERS
 @pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.slow)])
 def test_users_keep_their_keys_tokens_and_rules(today, release, source, tmp_path):
@@ -265,6 +266,7 @@ def test_released_config_and_key_files_are_accepted(today, release, tmp_path):
     assert secret in after and "next_secret" in after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "plugin"), [(one, plugin) for one in RELEASES for plugin in load(one, "logs")]
 )

@@ -45,6 +45,7 @@ def logs_by_use():
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, CLUSTER_VERSION + 1], ids=["always", "never"])
 @pytest.mark.parametrize("use", uses(), ids=str)
 def test_a_log_depends_on_each_use_of_a_rule(logs_by_use, use, version):
@@ -52,6 +53,7 @@ def test_a_log_depends_on_each_use_of_a_rule(logs_by_use, use, version):
         assert any(map(difference, logs_by_use[use])), RECORD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "field"),
     [(kind, field) for kind, field in old_fields() if not issubclass(kind, Query)],

@@ -41,6 +41,7 @@ def test_a_new_cluster_needs_every_peer_unless_a_majority_is_asked_for():
     assert not configured(bootstrap="majority").raft_settings.bootstrap_all
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", PLACEHOLDERS)
 @pytest.mark.parametrize("key", [key for key, declared in SETTINGS.items() if declared.help])
 def test_no_setting_takes_a_placeholder(key, text, tmp_path):

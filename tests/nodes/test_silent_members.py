@@ -322,6 +322,7 @@ def wait(monkeypatch):
     return invoke
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "plain", "allowing"),
     [

@@ -25,6 +25,7 @@ def test_the_factory_refuses_other_timing(variable):
         new_cluster(env={variable: "1000"})
 
 
+@pytest.mark.slow
 def test_a_hung_test_fails_with_the_logs_of_its_closed_cluster(root, tmp_path):
     test = tmp_path / "test_hangs.py"
     test.write_text(HANGS)

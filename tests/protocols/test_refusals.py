@@ -268,6 +268,7 @@ def tight_limits(monkeypatch):
             monkeypatch.setattr(module, limit, value)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tight_limits")
 @pytest.mark.parametrize("name", [name for name in PLUGINS if has_operations(name)])
 def test_a_refusal_changes_nothing(name):

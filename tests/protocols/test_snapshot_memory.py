@@ -67,6 +67,7 @@ def kept_by(action):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FILLS)
 def test_a_snapshot_and_a_restore_take_little_more_than_the_state(kind, monkeypatch):
     group = ControlGroup()

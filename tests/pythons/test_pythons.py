@@ -7,7 +7,7 @@ from support.environments import Environment, from_conda_forge
 pytestmark = pytest.mark.slow
 
 # Not the whole `dev` extra: some of its tools have no wheels for a new Python.
-TOOLS = "flask-caching freezegun"
+TOOLS = "freezegun"
 
 
 @pytest.mark.parametrize("package", ["python=3.15", "python-freethreading=3.14"])

@@ -93,6 +93,7 @@ def full_links(**options):
     return contextlib.closing(FullLinks(**options))
 
 
+@pytest.mark.slow
 def test_a_full_link_changes_no_leader():
     with full_links() as links:
         links.write(200_000, count=4)
@@ -153,6 +154,7 @@ def test_a_returning_follower_gets_each_entry_once():
         links.wait(links.is_drained, limit_s=8 * 2 * 200_000 / BYTES_PER_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "limit_s"), [("kill", 0.6), ("pause", 2.5), ("cut", 2.5)])
 def test_a_failed_leader_is_replaced(fault, limit_s):
     with full_links() as links:

@@ -268,6 +268,7 @@ def test_a_snapshot_that_raises_fails_no_backup(monkeypatch):
     assert b"/journal/rows" in piece.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", [bug, lambda _: [bytes(2 << 20), "text"]])
 def test_a_plugin_serves_and_is_saved_although_its_snapshot_fails(monkeypatch, broken):
     sim = Cluster()

@@ -151,6 +151,7 @@ def test_a_transfer_that_waits_for_its_turn_moves_to_the_newest_snapshot():
     link.write_until(link.is_compact, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", [33, 37, 41])
 def test_the_snapshot_may_end_anywhere_in_a_segment(missed):
     link = SlowLink(1.5 * VALUE_BYTES / WRITE_S, missed)

@@ -10,6 +10,7 @@ from coterie.nodes.access import freshness
 from coterie.protocols.raft.consensus.messages import AppendEntries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_all_workloads_run_as_a_user_while_users_change(seed):
     run = Simulation(seed, Options(seconds=6, groups=3, users=True))

@@ -774,6 +774,7 @@ def test_subscriptions_made_while_a_node_was_down_take_effect() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_a_client_may_go_while_the_node_has_no_room_for_its_frames() -> None:
     async def test() -> None:
         node, caller = Node(), Caller()

@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
+
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 from coterie.clients.core.core import Core
@@ -321,6 +323,7 @@ def test_a_client_finds_a_publisher_that_came_back() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_a_slow_subscriber_does_not_block_others() -> None:
     async def test() -> None:
         async with (

@@ -231,6 +231,7 @@ def test_probe_hangs_up_on_a_multipart_response():
             assert requested.result(DEADLINE_S) == {}
 
 
+@pytest.mark.slow
 def test_probe_recreates_a_socket_after_a_protocol_error():
     server, endpoint = listen()
     with server, probes.NodeProbe() as probe:

@@ -437,6 +437,7 @@ def test_a_grant_nobody_took_is_released(cluster: Cluster) -> None:
     assert cluster.locks() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["request", "answer", "none"])
 def test_cancel_across_a_leader_change_with_a_copy_an_hour_late(
     cluster: Cluster, lost: str

@@ -67,6 +67,7 @@ def test_few_keys_and_those_of_a_write_back_cache_go_singly(client, name, sent, 
     assert [type(write) for write in sent] == [Set] * count
 
 
+@pytest.mark.slow
 @NEEDED
 def test_keys_go_singly_to_a_redis_store(sent, monkeypatch):
     async def not_reported(channel):

@@ -94,6 +94,7 @@ def examples_of(public):
     return re.findall(r"```python\n(.+?)```", inspect.getdoc(public), re.DOTALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("public", [name for name in CLASSES if name != "LockEvent"])
 def test_an_example_raises_only_what_it_says(public, scope, node):
     for example in examples_of(getattr(coterie, public)):

@@ -159,6 +159,7 @@ asyncio.run(main())
 SLOW = pytest.mark.slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "detection"),
     [

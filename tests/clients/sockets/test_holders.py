@@ -51,6 +51,7 @@ def check_random_programs(cluster, directory, name, styles, seed):
     assert ("deadlock" in report["counts"]) == (styles != "pool")
 
 
+@pytest.mark.slow
 def test_random_programs(cluster, tmp_path, name):
     check_random_programs(cluster, tmp_path, name, STYLES["mixed"], 0)
 

@@ -92,6 +92,7 @@ def route(request, monkeypatch):
     monkeypatch.setattr(direct, "PAUSE", 0)
 
 
+@pytest.mark.slow
 def test_a_read_loses_no_deadline(route, client, name):
     assert_no_deadline_is_lost(partial(client.cache(name).get, "k"))
 

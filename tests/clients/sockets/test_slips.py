@@ -195,6 +195,7 @@ def run(cluster, client, name):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["sync", "async"])
 @pytest.mark.parametrize("line", TYPE_ERRORS | VALUE_ERRORS)
 def test_a_slip_is_refused_with_the_next_step(run, api, line):

@@ -19,6 +19,7 @@ def lone():
         yield lone
 
 
+@pytest.mark.slow
 def test_clients_and_commands_follow_the_majority(cluster, lone, client, name):
     endpoints = [*lone.endpoints, *cluster.endpoints[1:]]
     client.cache(name)["key"] = b"ours"

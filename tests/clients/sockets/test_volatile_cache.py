@@ -25,6 +25,7 @@ def c(node):
             client.cache(info.name).clear()
 
 
+@pytest.mark.slow
 def test_a_lost_set_never_returns_version_0(c, monkeypatch):
     async def lose_once(*_):
         monkeypatch.undo()

@@ -84,7 +84,7 @@ def until(condition):
     deadline = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < deadline, "the wait has timed out"
-        time.sleep(0.1)
+        time.sleep(0.05)
 
 
 def kill(process):

@@ -55,6 +55,7 @@ def test_a_failed_allocation_is_no_damaged_snapshot():
         raise MemoryError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "target",
     [

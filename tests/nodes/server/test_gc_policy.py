@@ -24,6 +24,7 @@ class Cycle:
         self.itself = self
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "seconds", "freed"),
     [

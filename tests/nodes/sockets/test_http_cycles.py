@@ -2,6 +2,8 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from support.cycles import no_cycles
 from support.fixtures import path_name  # noqa: F401
 from support.http_client import connect, http_request, take, wait_for_waiters
@@ -48,6 +50,7 @@ def test_requests_leave_no_cycles(cluster, name):
     at_own_gateway(cluster.endpoints, test)
 
 
+@pytest.mark.slow
 def test_requests_in_an_outage_leave_no_cycles():
     requests = [("POST", "/session", {}), ("PUT", "/cache/c/k", b"1"), ("POST", "/queue/q", b"1")]
 

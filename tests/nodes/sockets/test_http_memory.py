@@ -8,6 +8,7 @@ import ssl
 import subprocess
 from pathlib import Path
 
+import pytest
 import uvloop
 
 from coterie.nodes.gateway import server
@@ -104,6 +105,7 @@ def test_a_full_node_keeps_fewer_connections_with_tls(monkeypatch, tls):
     run_gateway(test, Certificate(chain, key))
 
 
+@pytest.mark.slow
 def test_a_node_reports_the_limit_and_the_use_of_each_share():
     with new_cluster(1) as cluster:
         headers = {"Idempotency-Key": "first"}
@@ -129,6 +131,7 @@ cli()
 """
 
 
+@pytest.mark.slow
 def test_new_idempotency_keys_get_429_while_the_records_fill_their_share(monkeypatch):
     class Patched(subprocess.Popen):
         def __init__(self, command, **options):

@@ -4,6 +4,8 @@ import asyncio
 import json
 import urllib.request
 
+import pytest
+
 from coterie.nodes.admin.status import collect
 
 from support.clusters import new_cluster
@@ -19,6 +21,7 @@ async def create(cluster):
             await asyncio.gather(*(client.cache(name).set("k", b"v") for name in names))
 
 
+@pytest.mark.slow
 def test_status_metrics_and_the_dashboard_count_every_name():
     def get(path):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

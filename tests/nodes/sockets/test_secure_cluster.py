@@ -89,6 +89,7 @@ def test_a_wrong_or_missing_key_is_denied(secure, file, text):
         assert text in run(*command.split(), *flags, code=77)
 
 
+@pytest.mark.slow
 def test_a_denied_client_recovers_once_its_file_is_corrected(secure, tmp_path):
     file = shutil.copy(secure.data_dir / "foreign", tmp_path)
 
@@ -135,6 +136,7 @@ def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
     assert {mechanism for context, mechanism, _ in connected if context in contexts} == {zmq.CURVE}
 
 
+@pytest.mark.slow
 def test_a_local_cluster_ignores_the_keys_of_the_environment(secure, monkeypatch):
     monkeypatch.setenv("COTERIE_KEYS", secure.keys)
     with new_cluster(1) as plain, plain.client() as client:

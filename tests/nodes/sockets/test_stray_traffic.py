@@ -40,6 +40,7 @@ def connect(url):
     return socket.create_connection(("127.0.0.1", urlsplit(url).port), DEADLINE_S)
 
 
+@pytest.mark.slow
 def test_other_protocols_are_disconnected(admin):
     for port in zeromq_ports(admin):
         for name, data in OTHER_PROTOCOLS.items():
@@ -49,6 +50,7 @@ def test_other_protocols_are_disconnected(admin):
                     assert len(responses.read()) <= 12, f"{name} got more than a greeting's start"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [3, pytest.param(150, marks=pytest.mark.slow)])
 def test_fuzzed_connections_disturb_no_client(node, admin, seeds):
     ports = [*zeromq_ports(admin), node.http[0]]

@@ -277,6 +277,7 @@ def test_a_log_holds_what_the_paper_says(seed: int, steps: int) -> None:
     world.reopen()
 
 
+@pytest.mark.slow
 def test_random_steps_cover_crashes_removals_reads_and_conflicts() -> None:
     worlds = [World(random.Random(seed)) for seed in range(20)]
     for world in worlds:

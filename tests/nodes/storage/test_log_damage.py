@@ -77,6 +77,7 @@ def test_what_a_failed_sync_left_is_not_believed_after_a_restart(seed: int) -> N
         log.write()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_file_cut_short_or_gone_is_missed(seed: int) -> None:
     log = Written(seed)

@@ -124,6 +124,7 @@ def closes(cycle: tuple[str, ...]) -> list[int]:
     return [int(waiter) for waiter, _, _ in edges]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_cycle_costs_its_youngest_owner(env: Harness, size: int, seed: int) -> None:

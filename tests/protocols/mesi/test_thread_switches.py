@@ -66,6 +66,7 @@ class Holder:
 REMOVALS = [Holder.invalidate, Holder.replace, Holder.evict, Holder.clear, Holder.clear_and_sweep]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("eviction", POLICIES)
 @pytest.mark.parametrize("owned", [False, True])
 @pytest.mark.parametrize("method", ["hit", "hit_bounded"])

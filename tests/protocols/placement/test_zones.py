@@ -88,6 +88,7 @@ class Site:
         assert all(led[row[0]] <= led[node] + 1 for row in self.rows for node in row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_even", [True, False])
 @pytest.mark.parametrize("count", range(3, 31))
 def test_every_group_survives_any_zone_through_additions_and_removals(count, is_even):

@@ -40,6 +40,7 @@ def miss_a_fix(group, nodes=NODES):
     return cluster, away
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [NODES, (*NODES, "n3")])
 @pytest.mark.parametrize("gets_snapshot", [False, True])
 @pytest.mark.parametrize("group", [0, 1])

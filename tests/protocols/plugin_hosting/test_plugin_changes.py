@@ -283,6 +283,7 @@ def test_leaders_without_the_plugin_give_way_and_make_backups():
     assert [cluster.leader(0), cluster.leader(1), add(cluster)] == [other, other, Total(1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fixes", [False, True])
 @pytest.mark.parametrize("step", ["apply of Add", "cancel of Total", "end_session", "convert"])
 def test_a_crash_names_its_cause_and_has_two_ways_back(step, fixes):

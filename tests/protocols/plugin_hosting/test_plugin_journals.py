@@ -307,6 +307,7 @@ def test_a_bad_rollout_is_unhealthy_until_no_node_serves():
         assert health(cluster) == dict.fromkeys(NODES[: count % 3], "plugin_fault")
 
 
+@pytest.mark.slow
 def test_the_rollout_of_a_fix_keeps_the_other_nodes_healthy():
     cluster = Engines(code(apply=picky), nodes=(*NODES, "n3", "n4"), partitions=4)
     sell(cluster, 3, turns=200)

@@ -48,6 +48,7 @@ def history(version, limits):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, CLUSTER_VERSION])
 @pytest.mark.parametrize("limits", LIMITS)
 def test_a_replica_that_puts_one_by_one_agrees(version, limits, monkeypatch):

@@ -90,6 +90,7 @@ def test_restored_suspects_stay_apart():
     assert len(partition.twin().queue().store.suspects) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replica_that_restores_one_by_one_agrees(seed, monkeypatch):
     def digest(bulk_min):

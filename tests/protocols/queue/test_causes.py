@@ -227,6 +227,7 @@ def test_the_estimate_covers_the_memory_of_causes(partition):
     assert sizes[1] - sizes[0] <= twin.table.footprint() - partition.table.footprint()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_no_cause_outlives_its_message(seed):
     pick, partition = random.Random(seed).choice, Partition()

@@ -264,6 +264,7 @@ def test_election_timeouts_are_random_within_their_range() -> None:
     assert len(drawn) > 150
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_s", [0.2, 0.4, 1.0])
 def test_disks_slower_than_the_election_timeout_elect_a_leader(write_s: float) -> None:
     """§5.6: a broadcast, which includes a write to disk, must take less than the election timeout.

@@ -322,6 +322,7 @@ def test_a_lock_with_a_timeout_outlasts_its_session(backend):
     assert not lock.locked()
 
 
+@pytest.mark.slow
 def test_the_default_cache_evicts_before_a_small_node_is_full():
     with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "16MiB"}) as cluster:
         cache = CoterieCache(cluster.endpoints, {"OPTIONS": {"TIMEOUT": 30}})

@@ -36,6 +36,7 @@ def test_concurrent_hits_pass_exactly_up_to_the_limit(storage, strategy):
     assert limiter.get_window_stats(limit).remaining == 0
 
 
+@pytest.mark.slow
 @every_strategy
 def test_a_window_passes_by_the_clock_of_the_cluster(storage, strategy, monkeypatch):
     limiter, hourly, short = STRATEGIES[strategy](storage), parse("1/hour"), parse("1/second")

@@ -141,6 +141,7 @@ def test_iteration_goes_on_whatever_changes(client: coterie.Client, name: str) -
     assert all(value == b"v" for _, value in items)
 
 
+@pytest.mark.slow
 def test_a_value_lives_as_long_as_it_may(client: coterie.Client, name: str) -> None:
     cache, near = client.cache(name), client.cache(name, near=10)
     cache.set("long", b"v", ttl=60)
@@ -484,6 +485,7 @@ def test_cas_sets_an_expiry_or_keeps_it(client):
     assert cache.ttl("key") > 590
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize("near", [0, 10])
 def test_cas_keeps_the_expiry(client, name, durable, near):

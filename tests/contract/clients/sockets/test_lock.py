@@ -211,6 +211,7 @@ def test_one_endpoint_is_enough(cluster: coterie.LocalCluster, name: str) -> Non
             assert grant.token > 0
 
 
+@pytest.mark.slow
 def test_no_cluster_is_unavailable() -> None:
     with coterie.Client("tcp://127.0.0.1:9", timeout=0.5) as client:
         with pytest.raises(coterie.Unavailable, match="0 of 1 nodes answer"):

@@ -49,6 +49,7 @@ def guarded() -> Iterator[coterie.LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("headers", FOREIGN, ids=lambda headers: next(iter(headers.values())))
 def test_foreign_pages_are_refused_whatever_they_ask(

@@ -70,6 +70,7 @@ def test_a_session_is_kept_and_ended_at_any_node(nodes: list[str], name: str) ->
     )
 
 
+@pytest.mark.slow
 def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], name: str) -> None:
     kept, left = open_session(nodes[0], ttl=SHORT_TTL_S), open_session(nodes[0], ttl=SHORT_TTL_S)
     assert take(nodes[0], name, session=kept).status == 200
@@ -233,6 +234,7 @@ def under_way(url: str) -> int:
     return int(http_request(url, "GET", "/metrics").json["http"]["under_way"])
 
 
+@pytest.mark.slow
 def test_waiting_renews_the_session(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:

@@ -34,6 +34,7 @@ def single():
         django_cache(cluster).client.close()
 
 
+@pytest.mark.slow
 def test_ignored_errors_are_misses(single):
     cache = django_cache(single, IGNORE_EXCEPTIONS=True)
     single.kill(0)
@@ -82,6 +83,7 @@ def test_a_call_fails_within_about_one_timeout(single, call):
     assert time.monotonic() - began < 2.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.slow)])
 def test_an_outage_ends_a_wait_for_a_lock(single, fault):
     cache = django_cache(single)

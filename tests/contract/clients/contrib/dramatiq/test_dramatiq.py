@@ -304,6 +304,7 @@ def test_a_worker_stops_when_no_thread_can_start(broker, monkeypatch):
     assert broker.queue("default").qsize() == 1
 
 
+@pytest.mark.slow
 def test_a_join_reports_an_outage_that_begins_while_it_waits():
     with new_cluster(1) as cluster, ThreadPoolExecutor(1) as pool:
         broker = CoterieBroker(url_of(cluster))

@@ -153,6 +153,7 @@ def test_only_a_single_run_is_deleted_once_it_is_sent(url, client, namespace):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_busy_worker_gives_back_the_rest_of_its_batch(broker, queue):
     go, ran = asyncio.Event(), []
 
@@ -273,6 +274,7 @@ def test_a_priority_may_be_any_number(broker, queue):
     assert [message.priority for message in queue.peek(9)] == [127, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.75, "0.75", "750ms", timedelta(seconds=0.75)])
 def test_a_delay_is_any_duration(broker, queue, delay):
     task, sent_at = broker.register_task(lambda: None, "task"), time.monotonic()

@@ -75,6 +75,7 @@ def test_a_consumer_without_acks_frees_it(send, queue, parts):
     assert queue.get(no_ack=True).payload == TEXT and not len(parts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["purge", "delete", "discard", "expire", "overflow"])
 def test_a_sweep_frees_it_however_it_left_a_busy_queue(send, queue, stored, parts, sweep, end):
     send(expiration=0.2 if end == "expire" else None)
