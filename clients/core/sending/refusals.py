@@ -2,10 +2,13 @@
 
 A node, or the client's own version check, refuses one copy of a request. Another copy may have been
 applied, or may still be. So an error that promises no effect must be the answer to the last copy.
+
+`NO_ROOM` answers all copies. A state machine returns it, so the group repeats it to any other copy.
 """
 
 from __future__ import annotations
 
+from ....protocols.errors import Code
 from ....protocols.plugin import Failure, Query
 from ...errors import CLASSES, NO_EFFECT_ERRORS, Indeterminate, Unsupported
 from ..records import Call
@@ -15,8 +18,9 @@ _PROMISING = (*NO_EFFECT_ERRORS, Unsupported)
 
 def is_premature(call: Call, failure: Failure) -> bool:
     """Whether `failure` would promise too much. `call.copies` must exclude the refused copy."""
-    is_write = not isinstance(call.operation, Query)
-    return is_write and call.copies > 0 and CLASSES[failure.code] in _PROMISING
+    if isinstance(call.operation, Query) or failure.code is Code.NO_ROOM:
+        return False
+    return call.copies > 0 and CLASSES[failure.code] in _PROMISING
 
 
 def unanswered_copy(failure: Failure) -> Indeterminate:

@@ -6,6 +6,7 @@ from coterie.bench.verification.simulation.counter import AddHere
 from coterie.bus.codec import Codec, MessageTypes
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Indeterminate
+from coterie.protocols.coordination import table
 from coterie.protocols.coordination.messages import CheckFence
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire
@@ -17,7 +18,7 @@ from coterie.protocols.wire import message_types
 from support.client_harness import Cluster, CoreClient
 from support.partition_harness import PartitionedCluster, PingedTally, TallyClient
 
-PROMISING = [Code.UNSUPPORTED, Code.NO_ROOM, Code.NO_STORE]
+PROMISING = [Code.UNSUPPORTED, Code.NO_STORE]
 
 
 @since(CLUSTER_VERSION + 1)
@@ -135,6 +136,28 @@ def test_a_call_whose_first_copy_is_lost_ends_as_indeterminate(writing):
     refuse_resends(client, call, Code.UNSUPPORTED)
     client.pass_time(10)
     assert type(call.result) is Indeterminate and "refused" in str(call.result)
+
+
+def test_a_call_at_a_limit_fails_at_once_although_a_copy_is_lost(writing):
+    client, call = writing
+    refuse_resends(client, call, Code.NO_ROOM)
+    assert call.result == Failure(Code.NO_ROOM, "refused")
+
+
+def test_a_late_copy_of_a_call_at_a_limit_has_no_effect(monkeypatch):
+    client = CoreClient(Cluster())
+    client.acquire("opens the session")
+    call = Call("coordination", CheckFence("fence", 2))
+    client.lose = lambda endpoint, frame: True
+    client.core.submit(call, client.now)
+    client.exchange()
+    first, client.lose = client.sent[-1], lambda endpoint, frame: False
+    with monkeypatch.context() as patch:
+        patch.setattr(table, "FENCES_MAX", 0)
+        client.pass_time(2.5)
+    assert call.result == table.FENCES_FULL
+    client.arrive(*first)
+    assert not client.cluster.replica.machines["coordination"].store.fences.tokens
 
 
 def test_the_first_copy_of_a_refused_acquire_holds_nothing():
