@@ -13,7 +13,7 @@ import pytest
 
 from support.environments import Environment, from_conda_forge
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600)]
 
 CELERY, DRAMATIQ, TASKIQ, DJANGO = "5.7.0", "2.2.1", "0.13.0", "6.1.4"
 SUITES = Path(__file__).with_name("suites")
@@ -68,7 +68,7 @@ def test_djangos_tests_of_tasks(django_6):
 def test_our_tests_of_tasks_on_django_6(django_6):
     """On Python 3.11, the other parts run them on Django 5.2 with the package django-tasks."""
     django_6.run(
-        *("pytest", "-m", "slow or not slow", "-k", "django", "--dist=load", *OPTIONS),
+        *("pytest", "-m", "slow or not slow", "-k", "django", "--numprocesses=0", *OPTIONS),
         "tests/adapters/django_tasks",
         "tests/contract/clients/contrib/django_tasks",
         "tests/contract/clients/contrib/_shared/workers",

@@ -4,7 +4,7 @@ import pytest
 
 from support.environments import Environment, from_conda_forge
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600)]
 
 # Not the whole `dev` extra: some of its tools have no wheels for a new Python.
 TOOLS = "freezegun"

@@ -1,7 +1,9 @@
-"""Virtual environments and conda-forge's programs, for tests that need other packages than ours."""
+"""Runs whole suites as commands, also in other environments and with conda-forge's programs."""
 
+import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
@@ -11,12 +13,29 @@ import pytest
 from support.releases import ROOT
 
 
+def succeed(*command, cwd=ROOT, **variables):
+    """Run a command, and expect it to succeed. Its children end with it, also at a timeout."""
+    # An inner pytest must not take itself for a worker of the outer one.
+    env = {name: text for name, text in os.environ.items() if not name.startswith("PYTEST_")}
+    env |= {name: str(value) for name, value in variables.items()}
+    with subprocess.Popen(list(map(str, command)), cwd=cwd, env=env, process_group=0) as process:
+        try:
+            assert process.wait() == 0
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def path_with(folder):
+    return f"{folder}{os.pathsep}{os.environ['PATH']}"
+
+
 def from_conda_forge(directory, package):
     """Install a package in `directory`, and return the folder of its programs."""
     if not shutil.which("micromamba"):
         pytest.skip(f"needs micromamba, to install {package}")
     create = ["micromamba", "create", "-q", "-y", "--override-channels", "-c", "conda-forge"]
-    subprocess.run([*create, "-p", directory, package], check=True)
+    succeed(*create, "-p", directory, package)
     return directory / "bin"
 
 
@@ -25,14 +44,10 @@ class Environment:
 
     def __init__(self, directory, python=sys.executable):
         self._directory = directory
-        subprocess.run([python, "-m", "venv", directory / "venv"], check=True)
+        succeed(python, "-m", "venv", directory / "venv")
 
-    def run(self, *command, cwd=ROOT, **variables):
-        # An inner pytest must not take itself for a worker of the outer one.
-        env = {name: text for name, text in os.environ.items() if not name.startswith("PYTEST_")}
-        env["PATH"] = f"{self._directory}/venv/bin{os.pathsep}{env['PATH']}"
-        env |= {name: str(value) for name, value in variables.items()}
-        assert subprocess.call(list(map(str, command)), cwd=cwd, env=env) == 0
+    def run(self, *command, **options):
+        succeed(*command, PATH=path_with(self._directory / "venv/bin"), **options)
 
     def install(self, *requirements):
         self.run("pip", "install", "--quiet", *requirements)

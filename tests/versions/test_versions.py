@@ -1,15 +1,13 @@
 """coterie works with the lowest libraries that setup.cfg allows, and with the newest servers."""
 
 import configparser
-import os
-import subprocess
 import sys
 
 import pytest
 
-from support.environments import Environment, from_conda_forge
+from support.environments import Environment, from_conda_forge, path_with, succeed
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600)]
 
 STORE = "tests/nodes/sockets/test_redis_store.py"
 TOOLS = """
@@ -39,11 +37,10 @@ def test_the_adapters_and_the_redis_store_with_the_lowest_libraries(root, tmp_pa
 
 
 @pytest.mark.parametrize("server", ["redis-server", "valkey-server"])
-def test_the_redis_store_on_the_newest_server(server, root, tmp_path):
+def test_the_redis_store_on_the_newest_server(server, tmp_path):
     """Those tests include Sentinel and Cluster."""
     programs = from_conda_forge(tmp_path / "server", server)
     # The tests start "redis-server". The package's other programs must not shadow the system's.
     (tmp_path / "redis-server").symlink_to(programs / server)
-    env = os.environ | {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
-    command = [sys.executable, "-m", "pytest", STORE, "tests/nodes/sockets/test_cache_redis.py"]
-    assert subprocess.call(command, cwd=root, env=env) == 0
+    tests = [STORE, "tests/nodes/sockets/test_cache_redis.py"]
+    succeed(sys.executable, "-m", "pytest", *tests, PATH=path_with(tmp_path))
