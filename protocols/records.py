@@ -20,7 +20,7 @@ NOOP, COMMANDS, CONFIGURATION = 0, 1, 2
 """Kinds of entries. A NOOP opens a term or moves the time; its payload is empty or a `ClockMark`.
 """
 
-CLUSTER_VERSION = 10
+CLUSTER_VERSION = 11
 """The newest cluster version this release supports; see `versions.py`."""
 
 UNSEEN = 0
