@@ -6,12 +6,13 @@ import json
 import pytest
 
 from coterie import Client
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support import mixed_backlog
 from support.mixed_nodes import Nodes
 from support.ports import free_base
 from support.processes import coterie, until
-from support.releases import NEXT_VERSION, PREVIOUS, PROGRAMS, RELEASES, Installation, finish
+from support.releases import PREVIOUS, PROGRAMS, RELEASES, Installation, finish
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +29,6 @@ class Site:
         self.directory, self.loads, self._stack = directory, [], stack
         self.old = Installation(directory / "old", old_source)
         self.new = Installation(directory / "new", plugins=old_source)
-        self.new.support_next_version()
         self.nodes = stack.enter_context(contextlib.closing(Nodes(directory, 3)))
         self.nodes.create_keys(self.old)
         for installation in (self.old, self.new):
@@ -110,9 +110,9 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, 
     site.roll(new)
     site.command("upgrade", "finish", keys=tmp_path / "app.key", code=77)
     finished = json.loads(site.command("upgrade", "finish", "--json"))
-    assert finished == {"before": site.version, "cluster_version": NEXT_VERSION}
+    assert finished == {"before": site.version, "cluster_version": CLUSTER_VERSION}
     site.await_load()
-    assert nodes.cluster_versions() == {NEXT_VERSION}
+    assert nodes.cluster_versions() == {CLUSTER_VERSION}
     assert "upgrade finish" not in site.command("status")
 
     assert all(int(finish(load)) > 0 for load in site.loads)

@@ -7,7 +7,7 @@ import pytest
 from support.http_client import http_request, open_session, release, take
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import NEXT_VERSION, PREVIOUS, Installation
+from support.releases import PREVIOUS, Installation
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [PREVIOUS])]
 
@@ -56,15 +56,13 @@ def test_callers_and_their_locks_outlast_the_upgrade(old_source, tmp_path):
         use_every_resource(url, "before")
         held = take(url, "held", ttl=600).json
 
-        new = Installation(tmp_path / "new", plugins=old_source)
-        new.support_next_version()
-        nodes.start(0, new)
+        nodes.start(0, Installation(tmp_path / "new", plugins=old_source))
         until(nodes.are_healthy, "the new node", 60)
         use_every_resource(url, "during")
         for request in JOB_REQUESTS:
             assert http_request(url, *request).status == 200, request
 
-        nodes.finish_upgrade(NEXT_VERSION)
+        nodes.finish_upgrade()
         use_every_resource(url, "after")
         assert take(url, "held", session=held["session"], timeout=0).error == "Timeout"
         assert release(url, "held", held["session"], held["token"]).status == 200

@@ -8,11 +8,11 @@ import pytest
 import coterie
 from coterie.protocols.coordination.messages import SetEvent
 from coterie.protocols.queue.messages import ConfigureSettings, DeclareSettings
-from coterie.protocols.versions import since
+from coterie.protocols.versions import CLUSTER_VERSION, since
 
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import NEXT_VERSION, PREVIOUS, Installation
+from support.releases import PREVIOUS, Installation
 
 pytestmark = pytest.mark.slow
 
@@ -26,18 +26,17 @@ CALLS = {
 """Each sends one of the `NEW_KINDS`."""
 
 NEW_KINDS = (DeclareSettings, ConfigureSettings, SetEvent)
-"""They stand for the requests that the next cluster version adds."""
+"""They stand for the requests that the newest cluster version adds."""
 
 
 def make_new(installation, monkeypatch):
-    """Let the `NEW_KINDS` need the next cluster version, here and in the installation."""
-    installation.support_next_version()
+    """Let the `NEW_KINDS` need the newest cluster version, here and in the installation."""
     installation.customize("from coterie.protocols.versions import since")
     for kind in NEW_KINDS:
         monkeypatch.setattr(kind, "__since__", getattr(kind, "__since__", ()), raising=False)
-        since(NEXT_VERSION)(kind)
+        since(CLUSTER_VERSION)(kind)
         installation.customize(f"from {kind.__module__} import {kind.__name__} as kind")
-        installation.customize(f"since({NEXT_VERSION})(kind)")
+        installation.customize(f"since({CLUSTER_VERSION})(kind)")
 
 
 def assert_refused(endpoints):
@@ -70,6 +69,6 @@ def test_a_call_names_the_step_until_the_upgrade_is_finished(old_source, tmp_pat
         with coterie.Client(nodes.endpoints) as client:
             with pytest.raises(coterie.Unsupported):
                 CALLS["put"](client)
-            nodes.finish_upgrade(NEXT_VERSION)
+            nodes.finish_upgrade()
             for call in CALLS.values():
                 call(client)

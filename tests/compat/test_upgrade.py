@@ -21,7 +21,6 @@ from support.processes import until
 from support.redis_server import NEEDED, redis_server
 from support.releases import (
     FIXTURES,
-    NEXT_VERSION,
     PREVIOUS,
     PROGRAMS,
     README_OUTPUT,
@@ -111,8 +110,6 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
 ):
     upgrades = [Installation(tmp_path / f"new{n}", plugins=old_source) for n in range(3)]
     use_body_files(old, *upgrades)
-    for new in upgrades:
-        new.support_next_version()
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
         installation.customize(RECORD_DIGESTS)
@@ -141,7 +138,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             until(compared, f"digest comparisons with node{n}", 120)
             until(lambda: nodes.cluster_versions() == {RELEASES[release]}, "the old version")
             if n == 1:
-                line = f"cluster version {NEXT_VERSION} waits for an upgrade of node2"
+                line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
                 until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
                 releases = [row[-1] for row in rows(collect(nodes.endpoints))]
                 assert releases == [coterie.__version__] * 2 + [old.version]
@@ -150,13 +147,13 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         until(nodes.are_healthy, "the rollback of node2", 60)
         nodes.start(2, upgrades[2])
         until(nodes.are_healthy, "its second upgrade", 60)
-        nodes.finish_upgrade(NEXT_VERSION)
+        nodes.finish_upgrade()
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints, release)
         example = readme_example(nodes.endpoints[0])
         assert re.fullmatch(README_OUTPUT, upgrades[0].run("-c", example))
         nodes.check()
-        too_old = f"data is at version {NEXT_VERSION}"
+        too_old = f"data is at version {CLUSTER_VERSION}"
         assert too_old in nodes.refusal(2, old)
         shutil.rmtree(tmp_path / "node2")
         assert too_old in nodes.refusal(2, old)

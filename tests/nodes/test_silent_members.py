@@ -162,24 +162,23 @@ def test_zones_that_differ_only_in_case_fail_together():
 def upgrading(silent=""):
     nodes = cluster(silent=silent)
     for raft in rafts(nodes):
-        raft |= {"cluster_version": 9, "versions": {CLUSTER: 9}}
-        raft["supported_versions"] = {CLUSTER: 10}
+        raft |= {"cluster_version": 10, "versions": {CLUSTER: 10}}
+        raft["supported_versions"] = {CLUSTER: 11}
     return observed(nodes)
 
 
-def test_an_unfinished_upgrade_names_what_it_withholds(monkeypatch):
+def test_an_unfinished_upgrade_names_what_it_withholds():
     assert list(FEATURES) == list(range(OLDEST + 1, CLUSTER_VERSION + 1))
-    monkeypatch.setitem(FEATURES, 10, "queue settings")
-    assert "withheld: queue settings" in summary(upgrading())
+    assert f"withheld: {FEATURES[11]}" in summary(upgrading())
     found = dashboard(upgrading()).upgrade
-    assert (found.in_force, found.supported, found.waits_for) == (9, 10, "")
-    assert "queue settings" in found.withheld
+    assert (found.in_force, found.supported, found.waits_for) == (10, 11, "")
+    assert found.withheld == FEATURES[11]
     assert dashboard(observed(cluster())).upgrade is None
 
 
 def test_a_silent_node_is_not_said_to_run_an_old_release():
     status = upgrading(silent="c")
-    assert "cluster version 10 waits for a response from c" in summary(status)
+    assert "cluster version 11 waits for a response from c" in summary(status)
     assert to_json(status)["unfinished_upgrade"] is None
 
 

@@ -69,10 +69,10 @@ class Nodes:
         reports = [report for _, _, report in collect(self.endpoints, self.keys).nodes]
         return {report and report.raft.cluster_version for report in reports}
 
-    def finish_upgrade(self, version=CLUSTER_VERSION):
+    def finish_upgrade(self):
         with Administration(self.endpoints, wait_s=60, keys=self.keys) as cluster:
-            assert cluster.finish_upgrade()[1] == version
-        until(lambda: self.cluster_versions() == {version}, "the new version")
+            assert cluster.finish_upgrade()[1] == CLUSTER_VERSION
+        until(lambda: self.cluster_versions() == {CLUSTER_VERSION}, "the new version")
 
     def refusal(self, n, installation):
         """Start a node that must refuse to run, and return its last log line."""

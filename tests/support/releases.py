@@ -26,9 +26,6 @@ RELEASES = {
 *_, PREVIOUS = RELEASES
 """The newest release."""
 
-NEXT_VERSION = RELEASES[PREVIOUS] + 1
-"""The cluster version that follows the newest release's, even if no code has it yet."""
-
 BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
@@ -77,10 +74,6 @@ class Installation:
         written = datetime.fromisoformat((FIXTURES / release / "written.txt").read_text().strip())
         age_s = time.time() - written.timestamp()
         self.customize(f"import time; time.time = lambda real=time.time: real() - {age_s}")
-
-    def support_next_version(self):
-        """Give the operator an upgrade to finish, even if the cluster version has not changed."""
-        self.customize(f"import coterie.protocols.records as r; r.CLUSTER_VERSION = {NEXT_VERSION}")
 
     def configure_raft(self, **defaults):
         fields = "; ".join(f"{name}: int = {value}" for name, value in defaults.items())

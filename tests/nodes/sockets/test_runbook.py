@@ -164,7 +164,7 @@ def test_upgrade_from_the_released_unit_and_restore_its_backup(site):
     assert "node1 runs 0.9.0.dev0" in output
     assert "already exists" in site.run(SCRIPTS["Upgrade"], code=1)
     site.run("rm before-upgrade.backup\n" + SCRIPTS["Upgrade"])
-    assert "no upgrade to finish" in site.run(SCRIPTS["Finish an upgrade"])
+    assert "rose from 10 to 11" in site.run(SCRIPTS["Finish an upgrade"])
     site.check_and_write()
     for number in (1, 2, 3):  # as when every first node has been replaced
         site.configure_to_join(number)
