@@ -439,7 +439,7 @@ class AsyncQueue(Named):
         stored = await self._create()  # only now, so that a refused call creates no queue
         if settings or names:
             stored = await self._request(change, Declared)
-        await self._remember_settings(stored.settings)
+        await self._remember_settings(stored)
 
     def _use_settings(self, declaration: Declaration) -> None:
         self._defaults = PassedSettings(declaration)
@@ -458,7 +458,7 @@ class AsyncQueue(Named):
     async def _declare(self, again: bool = False) -> None:
         """Let this object's settings take effect now, as its first put or receive would."""
         if again or not await self._is_declared():
-            await self._remember_settings((await self._create()).settings)
+            await self._remember_settings(await self._create())
 
     async def pause(self) -> None:
         """Stop deliveries until `resume`. Running jobs go on.
@@ -728,7 +728,8 @@ class AsyncQueue(Named):
           failures of one message count as one.
         - `full`: The limit that leaves no room for puts, such as "max_length" or "memory", or else
           "".
-        - `configured`: The names of the settings that `configure` has set.
+        - `configured`: The names of the settings that programs cannot change, because `configure`
+          has set them or the queue has kept them from a release before 0.9.
         """
         status = await self._get_stats()
         if status is None:
@@ -833,9 +834,9 @@ class AsyncQueue(Named):
         return AsyncMessages(self._inbox, Subscription(self.name, self._defaults, auto_extend))
 
     @on_loop()
-    async def _remember_settings(self, settings: QueueSettings) -> None:
+    async def _remember_settings(self, stored: Declared) -> None:
         plugin = self._channel.driver.plugin(QueueClientPlugin)
-        plugin.on_configured(self.name, self._defaults, settings)
+        plugin.on_configured(self.name, self._defaults, stored)
 
     @on_loop()
     async def _is_declared(self) -> bool:

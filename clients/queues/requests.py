@@ -72,12 +72,12 @@ def library_declaration(
 ) -> Declaration:
     """Declare what a library's user has `passed`, and the library's `defaults`.
 
-    The library may have stored both with `Declare` or `Configure`. Such a value is not an
-    operator's, so it must not count as configured. `former` has further such values.
+    The library may have stored its defaults with `Declare` or `Configure`. Such a value is not an
+    operator's, so it must not outrank the user's. `former` has further such values.
     """
     check_mapping("defaults", defaults)
-    own = settings_of(passed), settings_of(defaults)
-    return Declaration(*own, former=(*own, *map(settings_of, former)))
+    own = settings_of(defaults)
+    return Declaration(settings_of(passed), own, former=(own, *map(settings_of, former)))
 
 
 def field_of(setting: str) -> str:

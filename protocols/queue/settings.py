@@ -9,6 +9,7 @@
 | 5 | `DEFAULTS` | |
 
 An outranked value is kept, so a reset needs no restart of the programs.
+A value stops being inherited once a program passes that same value, which changes nothing in force.
 """
 
 from __future__ import annotations
@@ -72,6 +73,14 @@ class Sources(msgspec.Struct, array_like=True, frozen=True):
     def outranking(self) -> tuple[str, ...]:
         """The settings for which a program's value has no effect."""
         return tuple(name for name in NAMES if name in self.configured or name in self.inherited)
+
+    def outranking_values(self) -> SomeSettings:
+        return SomeSettings(**self.inherited | self.configured)
+
+    def adopted(self) -> Sources:
+        """Hand the inherited values that programs have passed too over to the programs."""
+        inherited = dict(item for item in self.inherited.items() if item not in self.passed.items())
+        return replace(self, inherited=inherited)
 
     def declared(self, declaration: Declaration) -> Sources:
         former = [item for one in declaration.former for item in values_of(one).items()]

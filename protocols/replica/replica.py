@@ -194,6 +194,9 @@ class Replica:
             if name in new and not is_removable(name):
                 plugin = migrations.plugins[name]
                 machine = migrate(plugin, self.group, machine, old.get(name), new[name])
+                hook(machine, MachineHooks.on_cluster_version)(
+                    cluster_version(self.versions), self.moment.cluster_version
+                )
             self.machines[name] = machine
         self.versions = versions
         self._attach([one for name, one in self.machines.items() if one is not before.get(name)])

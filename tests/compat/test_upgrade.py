@@ -302,34 +302,3 @@ def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
                 nodes.finish_upgrade()
             ids[key] = put(key)
             assert {earlier: put(earlier) for earlier in ids} == ids
-
-
-OLD_QUEUE_USER = """
-import sys, coterie
-with coterie.Client(sys.argv[1]) as client:
-    queue = client.queue("q", max_deliveries=5)
-    queue.put(b"old")
-    queue.configure(max_length=100)
-    queue.get(timeout=30).ack()
-"""
-
-
-@pytest.mark.parametrize("release", ["7f05062f"], indirect=True)
-def test_queue_settings_from_before_0_9_count_as_configured(old, new, tmp_path):
-    new.env["COTERIE_FINISH_UPGRADE"] = "yes"
-    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
-        nodes.start(0, old)
-        until(nodes.are_healthy, "the old node", 60)
-        old.run("-c", OLD_QUEUE_USER, nodes.endpoints[0])
-        url, route = f"http://127.0.0.1:{nodes.http_ports[0]}", "/api/queue/configure?name=q"
-        assert http_request(url, "POST", route, {"on_full": "block"}).status == 200
-        nodes.start(0, new)
-        until(nodes.are_healthy, "the new node", 60)
-        until(lambda: nodes.cluster_versions() == {CLUSTER_VERSION}, "the new version")
-        passed = {"visibility": 7, "max_deliveries": 1, "max_length": 1, "on_full": "reject"}
-        with coterie.Client(nodes.endpoints) as client:
-            queue = client.queue("q", **passed)
-            queue.put(b"new")
-            stats = queue.stats()
-        assert [stats["settings"][name] for name in passed] == [7, 5, 100, "block"]
-        assert stats["configured"] == ["max_deliveries", "max_length", "on_full"]

@@ -289,7 +289,7 @@ class QueueClient(CoreClient):
 
     def __init__(self, cluster: QueueCluster, seed: int = 1, **settings: Any) -> None:
         super().__init__(cluster, seed, **settings)
-        self.queues = QueueClientPlugin(self.core)
+        self.queues = QueueClientPlugin(self.core, warn=print)
         self.core.add_plugin(self.queues, self.now)
 
     def exchange(self) -> None:

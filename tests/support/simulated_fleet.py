@@ -23,7 +23,7 @@ from support.stepped_client import SteppedClient
 class Worker(SteppedClient):
     def __init__(self, fleet, name, endpoints):
         super().__init__(fleet, name, list(endpoints or fleet.nodes))
-        self.queues = QueueClientPlugin(self.core)
+        self.queues = QueueClientPlugin(self.core, warn=print)
         self.core.add_plugin(self.queues, self.now())
 
     def call(self, operation):

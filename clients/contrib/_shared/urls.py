@@ -83,7 +83,8 @@ def _refuse_slips(path: str) -> None:
 
 
 LEASE_S = 10
-QUEUE_DEFAULTS = {"visibility": LEASE_S}
+QUEUE_DEFAULTS = {"visibility": LEASE_S, "max_deliveries": 20}
+"""One for each setting in a URL, so that a queue that has inherited it still follows the URL."""
 
 
 class WorkerUrl(NamedTuple):

@@ -91,7 +91,9 @@ class Cluster:
         """Replace the settings that a queue's arguments stand for."""
         plain = {"max_length": None, "on_full": "reject", "max_deliveries": self.max_deliveries}
         queue = self.client.queue(stored_name(name, self.prefix))
-        queue._use_settings(self._declaration_of({field: plain[field] for field in old} | new, old))
+        before = plain | old
+        settings = {field: plain[field] for field in old} | new
+        queue._use_settings(self._declaration_of(settings, {one: before[one] for one in settings}))
         # Another process may have replaced what this client has declared before.
         queue._declare(again=old != new)
 

@@ -6,7 +6,7 @@ what to do; `flush` does it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Self
 
 from ....protocols.plugin import GroupId, Notification, Query, Result
@@ -74,8 +74,8 @@ class QueueClientPlugin(ClientPlugin):
 
     plugin = PLUGIN
 
-    def __init__(self, core: Core) -> None:
-        self._registry = registry = QueueRegistry(core)
+    def __init__(self, core: Core, warn: Callable[[str], None]) -> None:
+        self._registry = registry = QueueRegistry(core, warn)
         self._waits = QueueWaits(registry)
         self._puts = Puts(registry, self._waits)
         self._automatic = automatic = AutomaticSettlements(registry)
@@ -105,7 +105,7 @@ class QueueClientPlugin(ClientPlugin):
 
     @classmethod
     def create(cls, port: Core, environment: Environment) -> Self:
-        return cls(port)
+        return cls(port, environment.warn)
 
     # Called by the driver
 

@@ -42,6 +42,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
     - `passed`: the settings of all the program's objects for it, of which the latest prevail.
       Requests name them as `expects`. `merges` marks the objects whose settings are among them.
+    - `warning`: the last one about outranked settings, if it still holds.
     - `declared`: a declaration succeeded or is in flight (`declaring`), ahead of other requests.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
@@ -64,6 +65,7 @@ class QueueState(msgspec.Struct, eq=False):
     passed: Declaration | None = None
     merges: object = msgspec.field(default_factory=object)
     expects: int = 0
+    warning: str = ""
     declared: bool = False
     declaring: bool = False
     declare_error: Any = None

@@ -9,7 +9,6 @@ from ....protocols.plugin import GroupId, Message
 from ....protocols.queue.messages import (
     Declared,
     DeclareSettings,
-    QueueSettings,
     Settle,
     Settled,
 )
@@ -17,6 +16,7 @@ from ...errors import CoterieError, Indeterminate
 from ..calls import Deadlines
 from ..core import Call, Core
 from .declarations import Defaults, PassedSettings, declare_operation, merged
+from .outranked import outranked_warning
 from .records import DEFAULT_SETTINGS, PLUGIN, QueueRequest, QueueState
 
 QUEUES_MAX = 10_000
@@ -29,8 +29,9 @@ DEADLINES_MIN = 16
 class QueueRegistry:
     """The queues that this client uses, and the plugin's access to the core."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, warn: Callable[[str], None]) -> None:
         self.core = core
+        self._warn = warn
         self.queues: dict[str, QueueState] = {}
         self._recreated: dict[QueueState, None] = {}
         self._declared: list[QueueState] = []
@@ -98,12 +99,12 @@ class QueueRegistry:
             return True
         return merged(queue.passed, defaults.declaration) is queue.passed
 
-    def on_configured(self, name: str, defaults: Defaults, settings: QueueSettings) -> None:
-        """Record the `settings` of a queue that a caller has itself declared with `defaults`."""
+    def on_configured(self, name: str, defaults: Defaults, stored: Declared) -> None:
+        """Record the settings of a queue that a caller has itself declared with `defaults`."""
         queue = self.queue(name)
-        queue.settings = settings
         has_sent_others = queue.declared or queue.passed is None
         queue.merge(defaults)
+        self._record(queue, stored)
         if has_sent_others:
             queue.declared, queue.declare_error = True, None
 
@@ -129,13 +130,22 @@ class QueueRegistry:
         result: Any = call.result
         queue.declaring = False
         if type(result) is Declared:
-            queue.settings, queue.declare_error = result.settings, None
+            queue.declare_error = None
+            self._record(queue, result)
         elif type(result) is Indeterminate:
             # Declaring is idempotent, and waiting callers outlast an outage: try again.
             queue.declared, queue.declare_error = False, None
         else:
             queue.declared, queue.declare_error = False, result
         self._declared.append(queue)
+
+    def _record(self, queue: QueueState, stored: Declared) -> None:
+        """Keep the settings in force, and warn once of passed ones that have no effect."""
+        queue.settings = stored.settings
+        warning = outranked_warning(queue, stored.outranking)
+        if warning and warning != queue.warning:
+            self._warn(warning)
+        queue.warning = warning
 
     def finish(self, request: Call, result: object) -> None:
         if not request.completed:

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ... import features
 from ...errors import Code
 from ...limits.names import Prefixes
 from ...migration import rules
@@ -76,6 +77,7 @@ from ..messages import (
     Settled,
     SettleNamed,
     SettleOwn,
+    SomeSettings,
     Started,
     Take,
     Taken,
@@ -85,10 +87,12 @@ from ..messages import (
     clip,
 )
 from ..migration.operations import EndDelays
+from ..settings import Sources
 from . import edits, held_delays, invariants, snapshot
 from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded
 from .files import FileBuilder, compact_block
+from .migration import inheritance
 from .peeking import peek
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, SealedRow
@@ -155,6 +159,11 @@ class QueueTable(StateMachine):
         replica.body_files = self.shared.files.ledger
         self.shared.keyed = replica.keyed
 
+    def on_cluster_version(self, old: int, new: int) -> None:
+        if old < features.INHERITED_SETTINGS <= new:
+            for queue in self.queues.values():
+                inheritance.convert(queue, old)
+
     def apply(self, moment: Moment, operation: Any) -> Result:
         return self._apply[type(operation)](moment, operation)
 
@@ -218,17 +227,24 @@ class QueueTable(StateMachine):
         if not isinstance(found, Declared):
             return found
         queue = self.queues[operation.queue]
-        queue.set_sources(queue.current_sources().declared(operation.declaration))
-        self.dirty[queue.name] = None
-        return Declared(queue.settings, queue.paused, found.created)
+        sources = queue.current_sources().declared(operation.declaration)
+        return replace(self._set_sources(moment, queue, sources), created=found.created)
 
     def _configure_settings(self, moment: Moment, operation: ConfigureSettings) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        queue.set_sources(queue.current_sources().reconfigured(operation.settings, operation.reset))
+        sources = queue.current_sources().reconfigured(operation.settings, operation.reset)
+        return self._set_sources(moment, queue, sources)
+
+    def _set_sources(self, moment: Moment, queue: Queue, sources: Sources) -> Declared:
+        outranking = SomeSettings()
+        if moment.supports(features.INHERITED_SETTINGS):
+            sources = sources.adopted()
+            outranking = sources.outranking_values()
+        queue.set_sources(sources)
         self.dirty[queue.name] = None
-        return Declared(queue.settings, queue.paused)
+        return Declared(queue.settings, queue.paused, outranking=outranking)
 
     def _delete(self, moment: Moment, operation: DeleteQueue) -> Result:
         queue = self.queues.get(operation.queue)

@@ -2,7 +2,9 @@
 
 import pytest
 
+from coterie.protocols.features import INHERITED_SETTINGS
 from coterie.protocols.queue.messages import (
+    DROP_OLDEST,
     Configure,
     ConfigureSettings,
     Declaration,
@@ -83,3 +85,49 @@ def test_a_snapshot_keeps_an_outranked_value(partition):
     assert restored.queue().settings.max_deliveries == 5
     reset = ConfigureSettings("q", SomeSettings(), ("max_deliveries",))
     assert restored.apply(reset).settings.max_deliveries == 1
+
+
+def rise(partition, old):
+    partition.moment.cluster_version = INHERITED_SETTINGS
+    partition.table.on_cluster_version(old, INHERITED_SETTINGS)
+
+
+def test_a_limit_that_was_lifted_before_version_10_stays_lifted(partition):
+    partition.apply(Declare("q", QueueSettings(max_length=5, on_full=DROP_OLDEST)))
+    partition.apply(Configure("q", QueueSettings(on_full=DROP_OLDEST)))
+    rise(partition, old=9)
+    settings = passes(partition, max_length=5, on_full=DROP_OLDEST, dead_retention_us=SECOND)
+    assert settings == QueueSettings(on_full=DROP_OLDEST)
+    assert partition.queue().store.dead_retention_us == 0
+
+
+@pytest.mark.parametrize("stored", [20, 5])
+def test_an_inherited_value_goes_once_a_program_passes_it(partition, stored):
+    partition.apply(Declare("q", QueueSettings(max_deliveries=stored)))
+    rise(partition, old=9)
+    in_force = [passes(partition, max_deliveries=n).max_deliveries for n in (1, stored, 1)]
+    assert in_force == [stored, stored, 1]
+
+
+def test_a_configured_value_stays_although_a_program_passes_it(partition):
+    passes(partition)
+    partition.apply(ConfigureSettings("q", SomeSettings(max_deliveries=5)))
+    assert [passes(partition, max_deliveries=n).max_deliveries for n in (5, 1)] == [5, 5]
+
+
+def test_version_10_keeps_a_passed_value_inherited_until_the_rise(partition):
+    partition.moment.cluster_version = 10
+    partition.apply(Declare("q", QueueSettings(max_deliveries=5)))
+    result = partition.apply(DeclareSettings("q", Declaration(SomeSettings(max_deliveries=5))))
+    assert partition.queue().configured() == ("max_deliveries",)
+    assert result.outranking == SomeSettings()
+    rise(partition, old=10)
+    assert partition.queue().settings.max_deliveries == 5
+    assert passes(partition, max_deliveries=1).max_deliveries == 1
+
+
+@pytest.mark.parametrize("old", [10, INHERITED_SETTINGS])
+def test_a_newer_queue_without_settings_inherits_no_default(partition, old):
+    partition.apply(Declare("q", QueueSettings()))
+    rise(partition, old)
+    assert passes(partition, max_deliveries=1).max_deliveries == 1

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from .....protocols import features
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import Declare, DeleteQueue, QueueSettings
 from ..violation import Violation
@@ -27,6 +28,9 @@ class SettingsUser:
         self._messages = 0
         self._passed: dict[str, int] = {}
         self._configured: dict[str, int] = {}
+        self._inherited: dict[str, int] = {}
+        self._was_passed = False
+        """Whether a program has passed the inherited value. There is at most one."""
 
     @property
     def _name(self) -> str:
@@ -35,7 +39,7 @@ class SettingsUser:
     async def step(self) -> None:
         if not self._is_known:
             self._queues += 1
-            self._passed, self._configured, self._messages = {}, {}, 0
+            self._passed, self._configured, self._inherited, self._messages = {}, {}, {}, 0
         self._is_known, source = False, self._process.random
         changes = (self._deploy, self._configure, self._reset, self._recreate, self._sweep)
         await source.choice(changes)(source.choice(list(DEFAULTS)), source.choice(VALUES))
@@ -52,6 +56,7 @@ class SettingsUser:
 
     async def _reset(self, setting: str, value: int) -> None:
         self._configured.pop(setting, None)
+        self._inherited.pop(setting, None)
         await self._process.client.queue(self._name).configure(reset=[setting])
 
     async def _recreate(self, setting: str, value: int) -> None:
@@ -62,8 +67,8 @@ class SettingsUser:
         await process.request(
             "queue", Declare(self._name, QueueSettings(max_deliveries=value)), group
         )
-        self._configured = {} if value == DEFAULTS["max_deliveries"] else {"max_deliveries": value}
-        self._messages = 0
+        self._inherited = {} if value == DEFAULTS["max_deliveries"] else {"max_deliveries": value}
+        self._configured, self._was_passed, self._messages = {}, False, 0
         await self._put()
 
     async def _sweep(self, setting: str, value: int) -> None:
@@ -85,7 +90,7 @@ class SettingsUser:
             raise Violation(f"{self._name}: {is_deleted=}, although {was_empty=}")
         process.reach("swept_queue" if is_deleted else "spared_queue")
         if is_deleted:
-            self._configured = {}
+            self._configured, self._inherited = {}, {}
             await self._put()
 
     async def _put(self) -> None:
@@ -98,11 +103,20 @@ class SettingsUser:
         if stats["ready"] != self._messages:
             raise Violation(f"{self._name} has {stats['ready']} of {self._messages} messages")
         found = {setting: stats["settings"][setting] for setting in DEFAULTS}
-        expected = DEFAULTS | self._passed | self._configured
-        if (found, sorted(stats["configured"])) != (expected, sorted(self._configured)):
+        self._adopt(stats["configured"])
+        outranking = self._inherited | self._configured
+        expected = DEFAULTS | self._passed | outranking
+        if (found, sorted(stats["configured"])) != (expected, sorted(outranking)):
             raise Violation(
                 f"{self._name} has {found} with {stats['configured']} configured, but a program "
-                f"passed {self._passed}, and an operator configured {self._configured}"
+                f"passed {self._passed}, and {outranking} outrank that"
             )
         if not self._passed.items() <= expected.items():
             self._process.reach("outranked_setting")
+
+    def _adopt(self, configured: list[str]) -> None:
+        """An inherited value goes once it is passed. During an upgrade, it may go later."""
+        self._was_passed |= self._inherited.items() <= self._passed.items()
+        is_new = self._process.scenario.deployment.first_version >= features.INHERITED_SETTINGS
+        if self._was_passed and (is_new or not self._inherited.keys() <= set(configured)):
+            self._inherited = {}

@@ -4,6 +4,7 @@ import json
 import math
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 from celery import Celery
@@ -12,10 +13,12 @@ from kombu.common import Broadcast
 
 from coterie.clients.cache.cache import Cache
 from coterie.clients.contrib.celery.broker import bare_names
+from coterie.clients.contrib.celery.cluster import Cluster
 from coterie.clients.contrib.celery.routing import catalog, owners, tables, topology
 from coterie.clients.contrib.celery.routing.migration import kept_queues
 from coterie.clients.queues.queue import Queue as StoredQueue
 from coterie.protocols.queue.messages import DROP_OLDEST, QueueSettings
+from coterie.protocols.queue.settings import Sources, all_values
 
 from support.processes import until
 
@@ -466,3 +469,14 @@ def test_a_declaration_removes_the_argument_that_it_leaves_out(connection, view,
         with connection.clone() as later:
             Queue(name, queue_arguments=kept)(later).declare()
     assert state("q") == state("new") and stored.qsize() == 1
+
+
+def test_a_queue_that_inherited_the_defaults_follows_a_new_url_and_arguments(url):
+    """Release 0.8 configured a queue whenever its URL or its arguments changed."""
+    cluster = Cluster(f"{url}?max_deliveries=3")
+    with cluster.client, patch.object(StoredQueue, "_declare", autospec=True) as declare:
+        cluster.change_settings("q", {}, {"max_length": 5})
+    (queue,) = declare.call_args.args
+    sources = Sources(inherited=all_values(QueueSettings(), 0))
+    values = sources.declared(queue._impl._defaults.declaration).in_force()
+    assert (values["max_length"], values["max_deliveries"]) == (5, 3)

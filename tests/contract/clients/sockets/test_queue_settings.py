@@ -119,3 +119,19 @@ def test_a_librarys_default_gives_way_to_a_passed_setting(client, other, name):
     for wrong in ({"lease": 10}, 10):
         with pytest.raises(TypeError):
             client.queue(name, defaults=wrong)
+
+
+@pytest.mark.parametrize("use", [lambda queue: queue.put(b"a"), lambda queue: queue.configure()])
+@pytest.mark.parametrize(
+    ("setting", "configured", "passed"),
+    [("max_length", None, 5), ("dead_retention", 60.0, None), ("max_rate", "9/s", "20/s")],
+)
+def test_a_program_is_warned_once_of_an_outranked_setting(
+    client, other, name, caplog, use, setting, configured, passed
+):
+    other.queue(name).configure(visibility=5, **{setting: configured})
+    for _ in range(2):
+        use(client.queue(name, visibility=5, max_deliveries=3, **{setting: passed}))
+    (warning,) = [line for line in caplog.messages if name in line]
+    assert f"has {setting}={configured!r} " in warning
+    assert f"ignores {setting}={passed!r};" in warning

@@ -1,0 +1,1 @@
+"""Converts the queues of older cluster versions."""
