@@ -43,6 +43,7 @@ def check_store(store: MessageStore) -> None:
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
     assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
     assert store.retrying == sum(record.deliveries > 0 for record in waiting)
+    assert store.returned == sum(record.was_leased for record in waiting)
     assert [message for message, _ in store.dead_order] == sorted(dead)
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
     assert leases == {record.token: record.id for record in store.leased.values()}

@@ -37,6 +37,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
+from ... import features
 from ...common.scopes import user_of
 from ...errors import Code
 from ...migration import rules
@@ -625,7 +626,7 @@ class Queue:
 
     def _release(self, record: Record, moment: Moment, delay_us: int) -> None:
         may_delay = moment.supports(rules.DELAYED_RELEASE)
-        self._return(_uncounted(record), moment, delay_us if may_delay else 0)
+        self._return(_uncounted(record, moment), moment, delay_us if may_delay else 0)
 
     def _return(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
         """Requeue a message after a lease. If it is ready at once, its group keeps its turn."""
@@ -660,7 +661,7 @@ class Queue:
             self._drop_acked([record])
             self.acked += 1
         elif verb == NACK:
-            self._return(_refused(record), moment, row.argument_us)
+            self._return(_refused(record, moment), moment, row.argument_us)
         elif verb == RELEASE:
             self._release(record, moment, row.argument_us)
         elif verb == REJECTED:
@@ -743,7 +744,7 @@ class Queue:
                 fetched.append(record)
         for record in fetched:
             self.store.take_leased(record)
-            self._return(_settled(record), moment)
+            self._return(_settled(record, moment), moment)
         return len(fetched)
 
     # --- moves ----------------------------------------------------------------------------------
@@ -778,7 +779,7 @@ class Queue:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, moment, reason, token=record.token if expired else 0)
         elif not expired:
-            self._return(_refused(record), moment, delay_us)
+            self._return(_refused(record, moment), moment, delay_us)
         elif self._is_suspect(record, moment):
             suspect = replace(record, reason=SPARED if spared else SUSPECT)
             self._return(suspect, moment, self._backoff_us(record))
@@ -838,7 +839,7 @@ class Queue:
         """Make a ready or delayed message due after `delay_us`. `earlier` is as for `expire`."""
         if delay_us:
             self.store.take_unleased(record)
-            self._delay(_settled(record), moment, delay_us)
+            self._delay(_settled(record, moment), moment, delay_us)
         elif record.id in self.store.delayed:
             self._end_delay(record, moment, moment.real_time_us, earlier)
 
@@ -1018,16 +1019,18 @@ def _batch_size(rows: Sequence[Row]) -> int | None:
     return total
 
 
-def _settled(record: Record) -> Record:
-    """Clear the lease, so that further use of its token is STALE."""
-    return replace(record, token=0, client=0, consumer=0, begun=False)
+def _settled(record: Record, moment: Moment) -> Record:
+    """Clear the lease, so that further use of its token is STALE. It stays `was_leased`."""
+    keeps_client = not record.deliveries and moment.supports(features.RETURNED_RECORDS)
+    client = record.client if keeps_client else 0
+    return replace(record, token=0, client=client, consumer=0, begun=False)
 
 
-def _refused(record: Record) -> Record:
+def _refused(record: Record, moment: Moment) -> Record:
     """A nack ends a suspicion, but must not earn a spared message another extra delivery."""
-    return replace(_settled(record), reason=SUSPECT if record.reason == SPARED else "")
+    return replace(_settled(record, moment), reason=SUSPECT if record.reason == SPARED else "")
 
 
-def _uncounted(record: Record) -> Record:
+def _uncounted(record: Record, moment: Moment) -> Record:
     deliveries = record.deliveries - 1 if record.begun else record.deliveries
-    return replace(_settled(record), deliveries=deliveries)
+    return _settled(replace(record, deliveries=deliveries), moment)

@@ -123,6 +123,11 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """Its place in the order of arrival, on the scale of ids."""
         return -self.row.delay_us if self.row.delay_us < APART else self.id
 
+    @property
+    def was_leased(self) -> bool:
+        """A release takes its delivery back, so `deliveries` alone cannot tell."""
+        return bool(self.deliveries or self.client)
+
     def at_position(self, position: int) -> Record:
         return replace(self, row=replace(self.row, delay_us=-position))
 

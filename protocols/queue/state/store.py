@@ -122,8 +122,8 @@ class MessageStore:
         "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_order",
         "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "further",
         "group_concurrency", "groups", "holders", "in_flight", "keys", "leased", "name", "notes",
-        "order", "pinned", "pinned_bytes", "ready_times", "retrying", "running", "shared",
-        "streams", "suspects", "suspects_held", "ttls", "usage", "waiting",
+        "order", "pinned", "pinned_bytes", "ready_times", "retrying", "returned", "running",
+        "shared", "streams", "suspects", "suspects_held", "ttls", "usage", "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
@@ -167,6 +167,8 @@ class MessageStore:
         self.suspects = UNUSED.suspects
         self.retrying = 0
         """Waiting and delayed messages that have been delivered before."""
+        self.returned = 0
+        """Those that have come back from a lease in any way."""
         self.groups = UNUSED.groups
         self.further = 0
         """How many more messages of their groups could be leased after those that they offer."""
@@ -318,6 +320,7 @@ class MessageStore:
         self.waiting.add(record.id, record)
         self.ready_times.add(record.due_us or record.at_us)
         self.retrying += record.deliveries > 0
+        self.returned += record.was_leased
         row = record.row
         self.bytes += (total := size(row))
         if row.ttl_us:
@@ -334,6 +337,7 @@ class MessageStore:
         self.waiting.extend([record.id for record in records], records)
         self.ready_times.add_all([(record.due_us or record.at_us, 0) for record in records])
         self.retrying += sum([record.deliveries > 0 for record in records])
+        self.returned += sum([record.was_leased for record in records])
         self.bytes += total
         self.ttls.add_all([(one.expires_us, one.id) for one in records if one.row.ttl_us])
         self.order.add_all(records)
@@ -343,6 +347,7 @@ class MessageStore:
         self.waiting.remove(record.id, record)
         self.ready_times.remove(record.due_us or record.at_us)
         self.retrying -= record.deliveries > 0
+        self.returned -= record.was_leased
         row = record.row
         self.bytes -= (total := size(row))
         if row.ttl_us:
@@ -417,6 +422,7 @@ class MessageStore:
             self._build_delayed()
         self.delayed.add(record.id, record)
         self.retrying += record.deliveries > 0
+        self.returned += record.was_leased
         self.bytes += size(record.row)
         self.delays.add(record.due_us, record.id)
         if record.row.group and record.row.delay_us != APART:
@@ -429,12 +435,14 @@ class MessageStore:
             self._build_delayed()
         self.delayed.extend([record.id for record in records], records)
         self.retrying += sum([record.deliveries > 0 for record in records])
+        self.returned += sum([record.was_leased for record in records])
         self.bytes += total
         self.delays.add_all([(record.due_us, record.id) for record in records])
 
     def take_delayed(self, record: Record) -> None:
         self.delayed.remove(record.id, record)
         self.retrying -= record.deliveries > 0
+        self.returned -= record.was_leased
         self.bytes -= size(record.row)
         self.delays.drop(record.due_us, record.id)
         if record.row.group and record.row.delay_us != APART:

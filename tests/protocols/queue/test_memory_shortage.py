@@ -13,8 +13,10 @@ from coterie.protocols.queue import quotas
 from coterie.protocols.queue.delivery.dispatcher import RECHECK_S
 from coterie.protocols.queue.messages import (
     ACK,
+    BEGIN,
     NACK,
     REJECTED,
+    RELEASE,
     ROOM,
     CancelMessages,
     Declaration,
@@ -257,6 +259,35 @@ def test_dead_letters_hold_a_backlog_back_on_an_exhausted_node(env):
     assert "queue purge --dead" in diagnose(env.stats()).next_step
     env.request(Purge("q", dead=True))
     assert env.ask() == 1
+
+
+@pytest.mark.parametrize("verb", [RELEASE, NACK])
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_whatever_comes_back_from_a_lease_counts_towards_the_ration(env, verb, has_begun):
+    env.put(*[b"x"] * 50)
+    env.shortage = SHORT
+    assert env.ask() == RATION
+    if has_begun:
+        env.send(Settle("q", tuple(Settlement(one.id, one.token, BEGIN) for one in env.leases())))
+        env.turn()
+        env.wait(0.2)
+        env.port.responses.clear()
+        assert all(one.begun for one in env.leases())
+    env.settle(verb, argument_us=60 * SECOND)
+    assert (env.ask(), env.stats().withheld) == (0, 40)
+    assert "are due" in diagnose(env.stats()).next_step
+    env.table.check()
+    env.wait(61)
+    assert env.ask() == RATION
+    env.settle(ACK)
+    assert env.ask() == RATION
+
+
+def test_messages_that_were_put_with_a_delay_hold_no_others_back(env):
+    env.put(*[b"x"] * 50, delay_us=60 * SECOND)
+    env.put(*[b"x"] * 50)
+    env.shortage = SHORT
+    assert env.ask() == RATION
 
 
 @pytest.fixture
