@@ -38,6 +38,7 @@ _PLAIN = re.compile(r"[A-Za-z0-9_.:/@+,*-]+")
 _SYSLOG_PRIORITIES = {"CRITICAL": 2, "ERROR": 3, "WARNING": 4, "INFO": 6, "DEBUG": 7}
 
 _logger = logging.getLogger("coterie.node")
+_audit_logger = _logger.getChild("audit")
 
 debug, info, warning = logging.DEBUG, logging.INFO, logging.WARNING
 error, critical = logging.ERROR, logging.CRITICAL
@@ -48,6 +49,11 @@ def log(level: int, message: str, *, exception: bool = False, **fields: Any) -> 
     _logger.log(level, "%s", message, exc_info=exception, extra={"fields": fields})
 
 
+def audit(level: int, message: str, **fields: Any) -> None:
+    """Log an event of the audit log, whatever level is configured."""
+    _audit_logger.log(level, "%s", message, extra={"fields": fields})
+
+
 def configure(node: str, level: str, form: LogFormat) -> None:
     """Send all logging of this process to standard error in this format."""
     # If standard error was closed at the start, its descriptor may now be a data file's.
@@ -56,6 +62,7 @@ def configure(node: str, level: str, form: LogFormat) -> None:
     journal = stream is not None and _is_journal(stream.fileno())
     handler.setFormatter(LineFormatter(node, form, journal=journal))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    _audit_logger.setLevel(info)
     logging.captureWarnings(True)
 
 

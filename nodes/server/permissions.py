@@ -50,4 +50,4 @@ def _is_leaving(engine: Engine, node: str) -> bool:
 
 
 def _log(event: str, fields: dict[str, Any]) -> None:
-    logs.log(logs.warning if event == "denied" else logs.info, event, **fields)
+    logs.audit(logs.warning if event == "denied" else logs.info, event, **fields)

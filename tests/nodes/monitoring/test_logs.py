@@ -203,3 +203,18 @@ def test_only_lines_for_the_journal_start_with_their_priority(inherited, prefixe
         subprocess.run([sys.executable, "-P", "-c", program], env=env, stderr=stream, check=True)
     lines = (tmp_path / "log").read_text().splitlines()
     assert [line.partition("time=")[0] for line in lines] == prefixes
+
+
+@pytest.mark.slow
+def test_the_log_level_hides_no_audit_line():
+    program = """
+from coterie.nodes.monitoring import logs
+from coterie.nodes.server.permissions import _log
+logs.configure("a", "error", "json")
+logs.log(logs.warning, "hidden")
+for event in ("admin", "connected", "denied"):
+    _log(event, {})
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, check=True)
+    events = [json.loads(line)["msg"] for line in done.stderr.splitlines()]
+    assert events == ["admin", "connected", "denied"]
