@@ -44,11 +44,15 @@ def plain_count(
     id: bytes | None,
     after: bytes | None,
 ) -> mesi.Count:
+    minimum = mesi.COUNT_MIN if minimum is None else _integer("minimum", minimum)
+    maximum = mesi.COUNT_MAX if maximum is None else _integer("maximum", maximum)
+    if minimum > maximum:
+        raise ValueError(f"no count lies between minimum={minimum} and maximum={maximum}")
     return mesi.Count(
         *name,
         _integer("by", by),
-        mesi.COUNT_MIN if minimum is None else _integer("minimum", minimum),
-        mesi.COUNT_MAX if maximum is None else _integer("maximum", maximum),
+        minimum,
+        maximum,
         ttl_us(ttl),
         id=_id("id", id),
         after=_id("after", after),
@@ -60,12 +64,14 @@ def recent_count(
 ) -> mesi.Count:
     if (by := _integer("by", by)) < 0:
         raise ValueError(f"by={by} must not be negative in a window")
+    if (maximum := _integer("maximum", maximum)) < 0:
+        raise ValueError(f"maximum={maximum} must not be negative in a window")
     if window is None:
         raise TypeError("window must be a duration, not None; use count for a total that stays")
     if not 0 < to_seconds(window) <= TTL_MAX_S:
         raise ValueError(f"window={window!r} must be positive and at most 10 years")
     kind = mesi.SLIDING if check_flag("sliding", sliding) else mesi.MOVING
-    return mesi.Count(*name, by, mesi.COUNT_MIN, _integer("maximum", maximum), ttl_us(window), kind)
+    return mesi.Count(*name, by, mesi.COUNT_MIN, maximum, ttl_us(window), kind)
 
 
 def _integer(what: str, number: int) -> int:

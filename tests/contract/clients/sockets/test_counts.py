@@ -58,6 +58,10 @@ def test_mistakes_are_named(client, name):
         cache.count("k", maximum=2**63)
     with pytest.raises(ValueError, match="negative"):
         cache.count_recent("k", -1, maximum=1, window=1)
+    with pytest.raises(ValueError, match="negative"):
+        cache.count_recent("k", maximum=-1, window=1)
+    with pytest.raises(ValueError, match="minimum=5 and maximum=2"):
+        cache.count("k", minimum=5, maximum=2)
     with pytest.raises(ValueError, match="window="):
         cache.count_recent("k", maximum=1, window=0)
     with pytest.raises(TypeError, match="window"):
