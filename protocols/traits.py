@@ -145,7 +145,7 @@ def declare(
     - `overwrites`: in a partitioned plugin, the (name, key) that an operation sets, where the key
       "" means all keys. If the caller is cancelled or gets `Indeterminate`, the operation is not
       resent, and is never applied after that client's later operations that declare the same key.
-      An operation with `undo` lacks this guarantee, because the client resends it for its result.
+      It cannot be combined with `undo`, whose reverse operation could replace those later writes.
     - `removal`: an operation with `overwrites` deletes, so once it has been sent, it is resent
       even if its caller gives up.
     """
@@ -174,6 +174,11 @@ def declare(
         for field in (key, permission and permission.field):
             if field and isinstance(field, str) and not hasattr(kind, field):
                 raise TypeError(f"{kind.__name__} has no field {field!r}")
+        if (overwrites or kind in OVERWRITES) and (undo or kind in UNDO):
+            raise TypeError(
+                f"{kind.__name__} declares both overwrites and undo, but a late undo could replace"
+                " a later write; remove one of them"
+            )
         for table, value in traits:
             if value:
                 table[kind] = value

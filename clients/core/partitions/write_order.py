@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 
 from ....protocols.common.load import is_urgent
-from ....protocols.traits import OVERWRITES, REMOVALS, UNDO
+from ....protocols.traits import OVERWRITES, REMOVALS
 from ..records import Call, Partition
 
 KEYS_MAX = 1_000
@@ -38,10 +38,9 @@ def is_removal(call: Call) -> bool:
 def ends_with_caller(call: Call) -> bool:
     """Whether the client gives up a plugin's operation once its caller stops waiting.
 
-    It gives up an overwrite, which could otherwise land after a later write. It keeps sending one
-    that declares `undo`, because it needs the result to build the reverse operation.
+    It gives up an overwrite, which could otherwise land after a later write.
     """
-    return call.key is not None and is_overwrite(call) and type(call.operation) not in UNDO
+    return call.key is not None and is_overwrite(call)
 
 
 def name_of(write: Call) -> tuple[str, str]:

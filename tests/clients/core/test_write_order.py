@@ -17,7 +17,7 @@ from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.messages import Clear, Configure, Delete, Owned, Set, WriteBack, Written
 from coterie.protocols.plugin import Failure, Query
-from coterie.protocols.traits import READY, UNDO
+from coterie.protocols.traits import READY
 
 from support.client_harness import ENDPOINTS
 from support.partition_harness import PartitionedCluster, TallyClient
@@ -440,12 +440,3 @@ def test_a_plugin_call_whose_wait_has_ended_overwrites_no_later_write(caller):
     assert isinstance(caller.requested.result, Indeterminate)
     assert_a_later_write_stays(caller)
     running.close()
-
-
-@pytest.mark.parametrize("wait", [0, 30])
-def test_a_cancelled_overwrite_with_an_undo_is_reversed(caller, wait, monkeypatch):
-    monkeypatch.setitem(UNDO, Set, lambda *_: Set("c", "k", b"undone"))
-    caller.call(b"old", wait).close()
-    caller.deliver_writes()
-    caller.recover()
-    assert caller.stored() == b"undone"

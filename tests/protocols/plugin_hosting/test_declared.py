@@ -34,3 +34,8 @@ def test_a_declared_size_is_a_bounded_integer(returned, size):
 
 def test_a_declared_condition_is_evaluated_under_the_guard():
     assert not is_urgent(message(urgent=lambda _: Exiting()))
+
+
+def test_an_overwrite_cannot_have_an_undo():
+    with pytest.raises(TypeError, match="both overwrites and undo"):
+        message(overwrites=lambda _: ("name", "key"), undo=lambda operation, _: operation)
