@@ -123,7 +123,7 @@ class ClientPlugin:
     def close(self, now: float) -> None:
         """Complete the pending requests, and submit final calls to partitions. The client waits for
         these calls, and for earlier ones with a `done` callback, normally for at most 2 s. Calls to
-        group 0 fail at once."""
+        group 0 fail at once. A request that is still pending then raises `CoterieError`."""
 
     def forget(self) -> None:
         """Called when a forked child or a reopened client discards this instance. Clear any state

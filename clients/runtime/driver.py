@@ -100,6 +100,8 @@ class Driver:
         self.core: Core | None = None
         self.plugins: dict[str, Any] = {}
         """The client plugins that the core has so far, by name."""
+        self._plugin_requests: dict[Call, None] = {}
+        """Awaited requests to third-party client plugins, which may not complete them at close."""
         self._refusal: PermissionDenied | None = None
         self._thread_id = 0
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -204,7 +206,12 @@ class Driver:
         if call.plugin == "coordination":
             self.states.on_coordination(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
+        is_third_party = handler is not core and call.plugin in self.third_party
+        if is_third_party and core.closing:
+            raise CoterieError(CLOSED)
         handler.submit(call, self.now())
+        if is_third_party and call.future is not None and call.done is None:
+            self._plugin_requests[call] = None
         self._batched += 1
         if call.future is not None and call.done is None:
             self._in_flight += 1
@@ -283,6 +290,7 @@ class Driver:
         if self.core is not None and self.loop is not None and not self.loop.is_closed():
             if call.is_node_read and not call.completed:
                 self._in_flight -= 1  # A cancelled read never completes, so stop counting it.
+            self._plugin_requests.pop(call, None)
             self._handler_for(call).cancel(call, self.now())
             self.flush_soon()
 
@@ -505,6 +513,7 @@ class Driver:
         session = old.session
         old.close(self.now(), 0.0)
         old.on_deadline(self.now())
+        self._fail_plugin_requests(old)
         self.core, self.plugins = self._new_core(), {}
         if not (old.replacement.certain or old.choice.error):
             self.core.choice.assume(old.nodes.cluster)
@@ -518,6 +527,11 @@ class Driver:
         self._resolve(calls)
         if session is not None:
             self.notify_lost(session)
+
+    def _fail_plugin_requests(self, closed: Core) -> None:
+        requests, self._plugin_requests = self._plugin_requests, {}
+        for call in requests:
+            closed.complete(call, CoterieError(CLOSED))
 
     def _on_readable(self) -> None:
         core = self.core
@@ -569,6 +583,8 @@ class Driver:
         connections.send(core)
         self._complete(core)
         if core.closed:
+            self._fail_plugin_requests(core)
+            self._complete(core)
             self.teardown()
             return
         deadline = core.deadline()
@@ -578,6 +594,9 @@ class Driver:
         connections.poll()
 
     def _resolve(self, calls: list[Call]) -> None:
+        if self._plugin_requests:
+            for call in calls:
+                self._plugin_requests.pop(call, None)
         for call in calls:
             future = call.future
             try:

@@ -14,6 +14,7 @@ import pytest
 
 import coterie
 from coterie.clients.core.plugin import Call, ClientPlugin, ClientPort
+from coterie.clients.errors import result_of
 from coterie.clients.plugin import Channel, Named, blocking
 from coterie.clients.plugin_calls import key_for
 from coterie.protocols.placement.ring import partition_of
@@ -21,6 +22,7 @@ from coterie.protocols.plugin import Operation, Port, Query
 
 from support.clusters import new_cluster
 from support.examples import install
+from support.ports import find_free
 from support.processes import until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -191,6 +193,30 @@ def test_a_third_party_has_a_client_half(guide, nodes):
         copied_client, copy = pickle.loads(pickle.dumps((c, twice)))  # noqa: S301
         with copied_client:
             assert copy.count(guide.Count("twice")).total == 4
+
+
+class Batcher(ClientPlugin):
+    """It waits for a batch that never fills, and has no `close`."""
+
+    plugin = "tallies"
+
+    def submit(self, call, now):
+        pass
+
+
+def test_a_request_that_a_client_plugin_holds_ends_at_close(guide):
+    async def run():
+        client = coterie.AsyncClient(f"127.0.0.1:{find_free(1)[0]}")
+        twice = AsyncTwice(client.channel(Batcher))
+        pending = asyncio.create_task(twice.count(guide.Count("held")))
+        await asyncio.sleep(0)
+        await client.close()
+        with pytest.raises(coterie.CoterieError, match="closed"):
+            result_of(await asyncio.wait_for(pending, 5))
+        with pytest.raises(coterie.CoterieError, match="closed"):
+            await asyncio.wait_for(twice.count(guide.Count("late")), 5)
+
+    asyncio.run(run())
 
 
 @pytest.mark.slow
