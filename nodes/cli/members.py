@@ -42,6 +42,9 @@ from .progress import count_bar
 JOIN_S = 60.0
 """How long `member wait` gives a named node to start and join. Then the name counts as a slip."""
 
+START_S = 10.0
+"""How long `member wait` takes an outage for nodes that are still starting."""
+
 POLL_S = 0.2
 
 TRANSFER_S = 10.0
@@ -156,7 +159,7 @@ def add(
         where = parse_address(address)
         parse_name(name)
         cluster.add(name, *where, _node_key(cluster, public_key.strip()))
-        row = cluster.member(name)
+        row, reports = cluster.member(name), _reports(cluster)
         if wait:
             _await(cluster, name, "is joining", lambda now: _has_joined(now, name), timeout)
             row = cluster.member(name)
@@ -170,11 +173,22 @@ def add(
         click.echo(f"{name} may join; start it on its machine:")
         access = "" if is_loopback(where[0]) else " --insecure"
         access = " --keys node.key" if key_files.find(None) else access
-        click.echo(f"  coterie node --name {name} --join {given} --bind {address}{access}")
+        flags = access + "".join(f" {flag}" for flag in _flags_like_others(reports))
+        click.echo(f"  coterie node --name {name} --join {given} --bind {address}{flags}")
     elif wait:
         click.echo(f"{name} has joined and holds its share: {len(row.holds)} partitions")
     else:
         click.echo(f"{name} is a member; its partitions move: coterie status")
+
+
+def _flags_like_others(reports: Mapping[str, Report]) -> Iterator[str]:
+    """What a new node needs because the members have it. Capitals are for the operator to fill."""
+    if any(one.process.http_url.startswith("https:") for one in reports.values()):
+        yield "--http-tls-cert tls.crt --http-tls-key tls.key"
+    if any(one.process.store for one in reports.values()):
+        yield "--store URL"
+    if any(any(one.placement.zones.values()) for one in reports.values()):
+        yield "--zone ZONE"
 
 
 def _node_key(cluster: Administration, public: str) -> str:
@@ -323,7 +337,7 @@ def wait_for_replication(
     """
     deadline = _deadline(timeout)
     addresses = listed(endpoints)
-    joined_by = time.monotonic() + JOIN_S
+    joined_by, started_by = time.monotonic() + JOIN_S, time.monotonic() + START_S
     refill = Refill()
     attendance = Attendance(names, allow_dead)
     with (
@@ -347,7 +361,10 @@ def wait_for_replication(
             if refill.update(status.reports.values()):
                 deadline = _deadline(timeout)
             moves, obstacle = _obstacle(cluster, found, refill, attendance)
-            show(found.replicas_ready, found.replicas + moves, obstacle)
+            note = obstacle
+            if time.monotonic() < started_by and _has_only_outage(found):
+                note = "waiting for the nodes to start and elect their leaders"
+            show(found.replicas_ready, found.replicas + moves, note)
             if not obstacle:
                 break
             if attendance.unknown and time.monotonic() >= min(joined_by, deadline):
@@ -361,6 +378,10 @@ def wait_for_replication(
         click.echo(json.dumps({"replicas": found.replicas, "failures_tolerated": found.tolerates}))
     else:
         click.echo(f"replication is complete; the cluster {tolerance(found)}")
+
+
+def _has_only_outage(found: Diagnosis) -> bool:
+    return {error.code for error in found.errors} == {Cause.UNAVAILABLE}
 
 
 def _deadline(timeout: float | None) -> float:

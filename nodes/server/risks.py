@@ -64,7 +64,9 @@ def _of_peers(
             f"{m.node}={peer_address(m.client_endpoint, m.peer_endpoint, m.publish_endpoint)}"
             for m in members
         )
-        step = f"restart it with the settings --bootstrap all --peers {peers}"
+        step = f"restart it with the setting --peers {peers}"
+        if node.bootstrap == "majority":
+            step = f"remove its --bootstrap majority, and {step}"
         yield _risk(node, " or ".join(dangers), step)
 
 

@@ -24,15 +24,19 @@ def run(monkeypatch, tmp_path):
     """`a` is leaving, and `c` is down."""
     key_files.save(path := tmp_path / "admin.key", ADMIN)
 
-    def invoke(*arguments, shared=False):
+    def invoke(*arguments, shared=False, zones=(), **process):
         states = {"a": "leaving", "b": "member", "c": "member"}
         rows = [MemberRow(n, 1, True, state, "", "", "", (), ()) for n, state in states.items()]
         keys = {"admins": [OTHER_ADMIN], "admits_cluster_key": shared}
         cluster = MagicMock()
         cluster.members.return_value, cluster.ring.return_value = rows, Ring(1, 3, (), 1)
         cluster.described.return_value = {
-            n: {"node": n, "process": {"keys": keys}, "raft": {"groups": {}}} for n in "ab"
+            n: {"node": n, "process": {"keys": keys, **process}, "raft": {"groups": {}}}
+            | {"placement": {"zones": dict(zones)}}
+            for n in "ab"
         }
+        if arguments[0] == "add":
+            cluster.member.return_value = MemberRow("d", 0, False, "joining", "", "", "", (), ())
         cluster.users().users = [User("web", key=WEB)]
         monkeypatch.setattr(members, "administration", lambda endpoints: nullcontext(cluster))
         return CliRunner().invoke(cli, ["member", *arguments], env={"COTERIE_KEYS": str(path)})
@@ -54,6 +58,19 @@ def test_a_removal_says_that_it_revokes_no_shared_key(run):
 def test_a_node_cannot_have_the_key_of_a_user_or_an_admin(run):
     for key, code in ((WEB, 64), (OTHER_ADMIN, 64), (NEW, 0)):
         assert run("add", "d", "127.0.0.1:7004", f"--public-key={key}").exit_code == code
+
+
+@pytest.mark.parametrize(
+    ("others", "flags"),
+    [
+        ({"http_url": "http://a:8001"}, ""),
+        ({"http_url": "https://a:8001"}, " --http-tls-cert tls.crt --http-tls-key tls.key"),
+        ({"store": {"url": "redis://r"}, "zones": {"a": "east"}}, " --store URL --zone ZONE"),
+    ],
+)
+def test_the_start_command_has_the_settings_of_the_other_nodes(run, others, flags):
+    output = run("add", "d", "127.0.0.1:7004", f"--public-key={NEW}", **others).output
+    assert output.endswith(f"--keys node.key{flags}\n")
 
 
 @pytest.mark.parametrize(("denied", "error"), [(True, PermissionDenied), (False, Unavailable)])

@@ -208,7 +208,7 @@ def test_a_replaced_member_is_only_a_warning(zones, slow):
     assert (found.tolerates, found.replicas_ready, found.replicas) == (1, 6, 6)
     assert all(zone.loss_tolerated and "c" not in zone.nodes for zone in found.zones)
     assert "3 of 4 nodes answer, and 1 is dead" in summary(status)
-    assert "coterie member remove c" in summary(status)
+    assert "add a node in its place, and then run: coterie member remove c" in summary(status)
     assert rows(status)[2][2] == "dead"
     assert [node["dead"] for node in to_json(status)["nodes"]] == [False, False, True, False]
     overview = dashboard(status)
@@ -351,6 +351,15 @@ def test_a_wait_notes_the_members_while_a_partition_is_unavailable(wait):
     statuses = chain(first, repeat(observed(replaced())))
     result = wait(["a b c d", "a b c d", "a b C d"], "--timeout=1", statuses=statuses)
     assert result.exit_code == 75 and "c has not come back" in result.output
+
+
+@pytest.mark.parametrize(("start_s", "is_reported"), [(members.START_S, False), (0, True)])
+def test_a_wait_reports_no_outage_while_the_nodes_start(wait, monkeypatch, start_s, is_reported):
+    monkeypatch.setattr(members, "START_S", start_s)
+    starting = observed(replaced(), quorum=False)
+    statuses = chain([starting] * 2, repeat(observed(replaced())))
+    result = wait(["a b C d"], "--timeout=5", statuses=statuses)
+    assert result.exit_code == 0 and ("data is unavailable" in result.output) == is_reported
 
 
 def test_a_named_member_that_has_only_just_returned_is_not_ready(wait):

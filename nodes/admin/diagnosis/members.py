@@ -47,8 +47,8 @@ def dead(survey: Survey, has_keys: bool, quorum: bool) -> Iterator[Reason]:
 def _step(name: str, has_keys: bool, quorum: bool) -> str:
     """Only a majority can refill or remove a member."""
     step = (
-        "start it, with an empty data directory if its disk is lost. Only if it is gone for good:"
-        f" coterie member remove {name}"
+        "start it, with an empty data directory if its disk is lost. Only if it is gone for good,"
+        f" first add a node in its place, and then run: coterie member remove {name}"
         if quorum
         else "start it on its data"
     )

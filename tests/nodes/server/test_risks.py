@@ -40,7 +40,8 @@ def test_risky_peers_are_reported_with_an_edit_that_helps(peers, bootstrap, memb
     node = configured(peers, bootstrap=bootstrap)
     assert dangers(node, members) == expected
     for reason in risks(node, configured(members).members):
-        edited = reason.next_step.partition("--bootstrap all --peers ")[2]
+        assert ("--bootstrap" in reason.next_step) == (bootstrap == "majority")
+        edited = reason.next_step.partition("--peers ")[2]
         assert not dangers(configured(peers=edited), members)
 
 
