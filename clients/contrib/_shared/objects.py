@@ -1,18 +1,21 @@
 """A cache of Python objects under any text, for the Django and Flask backends.
 
-It is the only module that unpickles, as those frameworks' own backends do. A stored value is
-decimal text for a 64-bit integer, which nodes can increment, and otherwise a pickle. If a key is
-too long for its name to show it, the key follows the pickle, where `pickle.loads` ignores it.
-`large_values.py` splits a long pickle.
+It is the only module that unpickles, as those frameworks' own backends do. A stored value is a
+pickle. If a key is too long for its name to show it, the key follows the pickle, where
+`pickle.loads` ignores it. Under any other key, a 64-bit integer is decimal text instead, which
+nodes can increment. `large_values.py` splits a long pickle.
 """
 
 from __future__ import annotations
 
 import logging
 import pickle
+import random
 import struct
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import filterfalse, islice
 from typing import Any
 
@@ -21,6 +24,7 @@ from ....protocols.mesi.messages import HEAD_MARK
 from ...cache.cache import ABSENT, KEYS_AT_ONCE
 from ...cache.default_size import Size
 from ...cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
+from ...core.policy import RetryPolicy
 from ...errors import CoterieError, Full, Indeterminate, TooLarge
 from ...progress import Progress
 from .connection import open_cache
@@ -30,6 +34,9 @@ from .patterns import Pattern
 
 REPEATS = 3
 """Failovers that one volatile write may meet."""
+
+CONFLICT = RetryPolicy(0.002, max_s=0.1, jitter_from_s=0.0)
+"""The pause of an `incr` that another write has overtaken."""
 
 _KEY_LENGTH = struct.Struct(">Ix")
 """Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
@@ -57,9 +64,10 @@ def _is_int64(value: object) -> bool:
 
 
 def _encode(key: str, name: str, value: Any) -> bytes:
-    if _is_int64(value):
+    tag = _key_tag(key, name)
+    if _is_int64(value) and not tag:
         return b"%d" % value
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) + _key_tag(key, name)
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) + tag
 
 
 def _key_tag(key: str, name: str) -> bytes:
@@ -179,14 +187,17 @@ class ObjectCache:
         return bool(stored)
 
     def _store(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
-        name = valid_name(key)
         try:
-            check_size(len(data := _encode(key, name, value)))
-            return self._write(self._large.store, write, name, data, ttl, _key_tag(key, name))
+            return self._store_or_raise(write, key, value, ttl)
         except self._no_room as error:
             # Without the key, which may be a session id.
             self.log.warning("A value was not stored in cache %r: %s", self.name, error)
             return None
+
+    def _store_or_raise(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
+        name = valid_name(key)
+        check_size(len(data := _encode(key, name, value)))
+        return self._write(self._large.store, write, name, data, ttl, _key_tag(key, name))
 
     def _write(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Repeat a volatile write after a failover, which has lost whatever it did."""
@@ -233,36 +244,47 @@ class ObjectCache:
         return bool(self._write(self._large.touch, valid_name(key), ttl))
 
     def incr(self, key: str, delta: Any, *, create: bool) -> Any:
-        """Add to a number. An absent key raises KeyError, unless `create` is set.
+        """Add to a number atomically. An absent key raises KeyError, unless `create` is set.
 
-        Other numbers than 64-bit integers are read and written again, with their TTL.
+        What the nodes cannot increment is read, and written again if it has not changed.
         """
-        if _is_int64(delta):
+        name = valid_name(key)
+        if _is_int64(delta) and not _key_tag(key, name):
             try:
-                return self._write(self._cache.incr, valid_name(key), delta, create=create)
+                return self._write(self._cache.incr, name, delta, create=create)
             except CoterieError as error:
                 if type(error) is not CoterieError:  # the base class: not a 64-bit integer
                     raise
+        conflicts = 0
+        while True:
+            data, version = self._read_latest(name)
+            if data is None and not create:
+                raise KeyError(key)
+            total = (0 if data is None else _decode(data)) + delta
+            if self._store_or_raise(partial(self._cas, version), key, total, None):
+                return total
+            time.sleep(CONFLICT.delay(random.SystemRandom(), conflicts))
+            conflicts += 1
+
+    def _read_latest(self, name: str) -> tuple[bytes | None, int]:
+        """Return a value and its version, past the near cache."""
         try:
-            value, ttl = self._with_ttl(key)
+            data, version, _ = self._call(self._large.remote.get_with_meta, name)
         except KeyError:
-            if not create:
-                raise
-            value, ttl = 0, None
-        self.set(key, total := value + delta, ttl)
-        return total
+            return None, 0
+        return self._join(name, data) if data.startswith(_HEAD_STARTS) else data, version
+
+    def _cas(self, version: int, name: str, data: bytes, ttl: float | None) -> bool:
+        return self._cache.cas(name, data, version, ttl) is not None
 
     def rename(self, key: str, new_key: str) -> None:
         """Move a value and its TTL, not atomically. Raises KeyError if the key is absent."""
-        self.set(new_key, *self._with_ttl(key))
+        if (value := self.get(key, ABSENT)) is ABSENT:
+            raise KeyError(key)
+        self.set(new_key, value, self.ttl(key))
         if new_key != key:
             with Progress("keys", count=1):
                 self.delete(key)
-
-    def _with_ttl(self, key: str) -> tuple[Any, float | None]:
-        if (value := self.get(key, ABSENT)) is ABSENT:
-            raise KeyError(key)
-        return value, self.ttl(key)
 
     def delete(self, key: str) -> bool:
         return self._call(self._large.delete, valid_name(key))
@@ -287,7 +309,10 @@ class ObjectCache:
         return self._delete_all(map(list, self._matches(Pattern(pattern))))
 
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
-        """Yield pages of the matching keys by name. A key is None if only its start is known."""
+        """Yield pages of the matching keys by name.
+
+        A key is None if only its start is known, as for an integer that 0.9 stored.
+        """
         names = self._cache.keys(name_prefix(pattern.prefix))
         while page := self._call(list, islice(names, AT_ONCE)):
             found: dict[str, str | None] = {}
