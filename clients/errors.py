@@ -121,8 +121,8 @@ class LockLost(CoterieError, RuntimeError):
 
 
 class Deadlock(CoterieError):
-    """The cluster failed this wait to break a deadlock. A transaction has lost all its locks, and
-    `with` blocks keep theirs.
+    """The cluster failed this wait to break a deadlock. If it was a transaction's wait, that has
+    lost all its locks. The `with` blocks around the wait keep theirs.
 
     Leave those blocks, and start again. `Client.run` does that for a transaction.
 
@@ -136,7 +136,8 @@ class Deadlock(CoterieError):
 
     Attributes:
         cycle: The `(waiter, holder, lock name)` edges, with the owner ids of `Client.wait_graph`.
-            The victim has the highest id.
+            The next edge's waiter is the holder, or is nested in it. The victim is the waiter with
+            the highest id.
     """
 
     cycle: list[tuple[int, int, str]]

@@ -121,7 +121,8 @@ class Client:
         Args:
             name: The lock's name. Locks, re-entrant locks and transactions share a namespace.
             shared: Acquire it as a reader, together with other shared holders.
-            timeout: Seconds that `with` waits before raising `Timeout`. `acquire` ignores it.
+            timeout: Seconds that `with` waits before raising `Timeout`, and the default for
+                `acquire` and `upgrade`.
             lock_delay: Seconds the lock stays unavailable after its holder's session expires.
         """
         return Lock(AsyncLock(self._channel, name, shared, timeout, lock_delay))
@@ -141,7 +142,8 @@ class Client:
         """Call `function(transaction)` on this thread and return its result.
 
         A deadlock victim is retried after a random pause. It keeps its first id, so it ages and
-        cannot be chosen forever. Raises `Deadlock` after `attempts` tries.
+        cannot be chosen forever. The function is also retried if a lock block in it was the victim
+        of a cycle through the transaction's locks. Raises `Deadlock` after `attempts` tries.
         """
         return run_blocking(self._transaction, time.sleep, function, attempts)
 

@@ -145,8 +145,8 @@ def watch(prefix: str, as_json: bool) -> None:
 def release(name: str) -> None:
     """Revoke the lock NAME and grant it to the next waiter.
 
-    For a Django lock, even one with a timeout, NAME is the value of `lock.name`. The old holder may
-    learn late that it has lost the lock; only a fence stops it. Exits 1 if the lock was not held.
+    For a Django lock, NAME is the value of `lock.name`. The old holder may learn late that it has
+    lost the lock; only a fence stops it. Exits 1 if the lock was not held.
     """
     with connected() as client:
         if not (_release_timed(client, name) or client.force_release(name)):
@@ -155,8 +155,8 @@ def release(name: str) -> None:
 
 
 def _release_timed(client: Client, name: str) -> bool:
-    """Free a Django lock whose timeout is pending. Return False if `name` is no such lock."""
-    from ..contrib._shared.lock_expiry import LockExpiry, expiry_cache_name
+    """Free a Django lock that 0.9 took with a timeout. Return False if `name` is no such lock."""
+    from ..contrib._shared.migration.lock_expiry import LockExpiry, expiry_cache_name
 
     for scope in [name[:end] for end, letter in enumerate(name) if letter == "/"]:
         try:
@@ -165,7 +165,7 @@ def _release_timed(client: Client, name: str) -> bool:
         except ValueError:  # No cache can have that name.
             continue
         except CoterieError as error:  # Other locks must not depend on the caches.
-            note(f"if this is a Django lock with a timeout, it stays taken: {error}")
+            note(f"if 0.9 took this as a Django lock with a timeout, it stays taken: {error}")
             return False
         if token is not None:
             # After the holder's exit, the first waiter has the coterie lock, and must keep it.

@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-u
 from ..arguments import check_many
 from ..errors import TRANSIENT_ERRORS
 from ._shared.connection import CACHE_OPTIONS, CLIENT_OPTIONS
-from ._shared.lock_expiry import LockExpiry, expiry_cache_name
+from ._shared.migration.lock_expiry import LockExpiry, expiry_cache_name
 from ._shared.names import valid_name
 from ._shared.objects import ObjectCache, clamp_ttl
 from ._shared.patterns import escape
@@ -248,12 +248,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     @_none_in_outage
     def keys(self, search: str, version: int | None = None) -> list[str]:
-        """Return the keys that match a Redis glob pattern.
-
-        An integer is stored without its key, so that nodes can increment it. If that key is long,
-        only its start is known, which can be as few as 30 characters outside ASCII. `keys` then
-        omits it. `delete_pattern` finds it only if that start matches a pattern that ends in `*`.
-        """
+        """Return the keys that match a Redis glob pattern."""
         return list(self._keys(search, version))
 
     def iter_keys(

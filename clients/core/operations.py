@@ -42,6 +42,8 @@ _RESTARTABLE = (
     lock.Acquire,
     lock.AcquireAll,
     lock.BeginTransaction,
+    lock.SetLockTimeout,
+    lock.ReleaseTimed,
     coordination.AcquirePermit,
     coordination.WaitEvent,
     coordination.Campaign,
@@ -67,10 +69,18 @@ ACQUIRING = frozenset((*_OUTCOMES, lock.BeginTransaction, lock.Downgrade))
 """Operations that may leave a grant, wait or conversion behind. Abandoning one sends a `Cancel`."""
 
 RELEASING = frozenset(
-    (lock.Release, lock.Commit, lock.Abort, coordination.ReleasePermits, coordination.Resign)
+    (
+        lock.Release,
+        lock.ReleaseTimed,
+        lock.Commit,
+        lock.Abort,
+        coordination.ReleasePermits,
+        coordination.Resign,
+    )
 )
 """Operations that release something. The program cannot repeat them, so the core retries until they
-are confirmed or the session ends, even after the caller got an error."""
+are confirmed or the session ends, even after the caller got an error. A lock with a timeout
+outlasts the session, and so does its release."""
 
 
 def creates_permits(operation: object) -> bool:

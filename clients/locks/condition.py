@@ -71,7 +71,7 @@ class AsyncCondition(Named):
 
         Returns False if `timeout` seconds pass first. An expired session counts as a notification,
         so recheck your predicate. The lock is held again even when this raises, except after
-        `Deadlock`. Raises RuntimeError if the lock is not held.
+        `Deadlock`, so no timeout limits the wait for it. Raises RuntimeError if it is not held.
         """
         self._check_owned("wait on")
         limit = timeout_limit(timeout)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ...protocols.coordination.messages import ClearEvent, ReleasePermits, SetEvent
+from ...protocols.lock.messages import ENCLOSING_MAX
 from ...protocols.plugin import Message
 from ..core.records import Session
 from ..runtime.channel import Channel
@@ -15,6 +17,22 @@ from .grant import Grant
 from .holder import Holder, caller_of, running_generator_blocks
 
 SIGNALLED_MAX = 1_000
+
+
+class Block(Protocol):
+    """A grant or a transaction that a `with` statement holds."""
+
+    @property
+    def _holder(self) -> Any: ...
+
+    @property
+    def _number(self) -> int: ...
+
+    @property
+    def _session(self) -> Session | None: ...
+
+
+B = TypeVar("B", bound=Block)
 
 
 class Permit(NamedTuple):
@@ -32,6 +50,8 @@ class Holdings(ClientState):
 
     def __init__(self, driver: Driver) -> None:
         self.by_caller: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
+        self.transactions: WeakKeyDictionary[object, list[Block]] = WeakKeyDictionary()
+        """The open `with` blocks of transactions, by caller."""
         self.rlocks: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self.rlocks_held: dict[str, object] = {}
         self.permits: dict[str, list[Permit]] = {}
@@ -70,9 +90,33 @@ def blocks_of(channel: Channel, caller: object) -> list[Grant]:
 
 def held_locks_of(channel: Channel) -> list[Grant]:
     """Return the locks of the blocks that cannot end while the calling code waits."""
-    caller = caller_of(channel)
-    held = [grant for grant in blocks_of(channel, caller)[:] if grant._holder.waits_for(caller)]
+    return _enclosing(channel.driver.state(Holdings).by_caller, caller_of(channel))
+
+
+def enclosing_owners(channel: Channel, own: int) -> tuple[int, ...]:
+    """Return the latest owners, other than `own`, that cannot end while the calling code waits."""
+    transactions = _enclosing(channel.driver.state(Holdings).transactions, caller_of(channel))
+    owners = {grant._owner for grant in held_locks_of(channel) if not grant.lost}
+    owners.update(one._number for one in transactions if one._session and not one._session.lost)
+    return tuple(sorted(owners - {own})[-ENCLOSING_MAX:])
+
+
+def _enclosing(by_caller: Mapping[object, list[B]], caller: object) -> list[B]:
+    def entered_by(caller: object) -> list[B]:
+        return [] if caller is None else by_caller.get(caller, [])[:]
+
+    blocks = [block for block in entered_by(caller) if block._holder.waits_for(caller)]
     for holder in running_generator_blocks(caller):
         if not holder.waits_for(caller):
-            held += [one for one in blocks_of(channel, holder.caller)[:] if one._holder is holder]
-    return held
+            blocks += [block for block in entered_by(holder.caller) if block._holder is holder]
+    return blocks
+
+
+def may_be_nested(channel: Channel, caller: object) -> bool:
+    """A cheap test that rules out enclosing owners for most blocks."""
+    holdings = channel.driver.state(Holdings)
+    return caller is not None and bool(
+        holdings.by_caller.get(caller)
+        or holdings.transactions.get(caller)
+        or running_generator_blocks(caller)
+    )

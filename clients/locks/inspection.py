@@ -61,9 +61,9 @@ class LockEvent(NamedTuple):
     """A change to a lock, from `Client.watch_locks`.
 
     `kind` is "granted", "released", "waiting", "withdrawn", "upgraded", "downgraded", "aborted"
-    (deadlock victim), "expired" (session ended), "forced" or "listed". Each current holder is
-    "listed" when the stream starts, or restarts after a gap. `number` is the claim number; `token`
-    is 0 if the claim is not held.
+    (deadlock victim), "expired" (session or timeout ended), "forced" or "listed". Each current
+    holder is "listed" when the stream starts, or restarts after a gap. `number` is the claim
+    number; `token` is 0 if the claim is not held.
 
     ```python
     for event in client.watch_locks("orders/"):

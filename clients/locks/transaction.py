@@ -1,7 +1,8 @@
 """Transactions with two-phase locking (Eswaran, Gray, Lorie & Traiger, 1976).
 
 No lock is released before the transaction ends, and none is acquired afterwards. A deadlock victim
-loses all its locks at once, and its later calls raise `Deadlock`.
+loses all its locks at once, and its later calls raise `Deadlock`. A transaction's `with` block
+waits with the code in it, and its own waits name the blocks and transactions around them.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .grant import Grant, end, forced_error, timeout_error
+from .holder import Holder
+from .holdings import Block, Holdings, enclosing_owners
 
 T = TypeVar("T")
 BEGIN_TIMEOUT = "the transaction did not begin in time; try 'coterie status'"
@@ -83,6 +86,10 @@ class AsyncTransaction:
         self._grants: dict[str, Grant] = {}
         self._ended = False
         self._failure: Failure | None = None
+        self._holder: Holder | None = None
+        """The code of its latest `with` block."""
+        self._blocks: list[Block] = []
+        """That caller's open blocks of transactions."""
 
     @property
     def id(self) -> int:
@@ -103,15 +110,22 @@ class AsyncTransaction:
             LockLost: The transaction's session ended.
         """
         check_name(name)
-        return await self._lock(name, check_flag("shared", shared), timeout_limit(timeout))
+        shared, enclosing = check_flag("shared", shared), self._enclosing()
+        return await self._lock(name, shared, timeout_limit(timeout), enclosing)
+
+    def _enclosing(self) -> tuple[int, ...]:
+        """Call it in the caller's thread or task."""
+        return enclosing_owners(self._channel, self._number)
 
     @on_loop()
-    async def _lock(self, name: str, shared: bool, limit: float) -> Grant:
+    async def _lock(
+        self, name: str, shared: bool, limit: float, enclosing: tuple[int, ...]
+    ) -> Grant:
         until = None if limit == -1 else self._driver.now() + limit
         number = await self._ensure_begun(True, until)
         if name in self._grants:
             self._grants[name].ensure_held()
-        operation = Acquire(name, shared, limit != 0, number)
+        operation = Acquire(name, shared, limit != 0, number, enclosing=enclosing)
         call = self._waiting(operation, until)
         result = await self._driver.request(call)
         if type(result) is Granted:
@@ -145,10 +159,12 @@ class AsyncTransaction:
                 missing.add(name)
             if len(missing) > CLAIMS_PER_OWNER_MAX:
                 raise TooLarge(f"request at most {CLAIMS_PER_OWNER_MAX} distinct locks at once")
-        return await self._lock_all(wanted, shared, timeout_limit(timeout))
+        return await self._lock_all(wanted, shared, timeout_limit(timeout), self._enclosing())
 
     @on_loop()
-    async def _lock_all(self, wanted: list[str], shared: bool, limit: float) -> list[Grant]:
+    async def _lock_all(
+        self, wanted: list[str], shared: bool, limit: float, enclosing: tuple[int, ...]
+    ) -> list[Grant]:
         for name in wanted:
             held = self._grants.get(name)
             if held is not None and held.mode == "shared" and not shared:
@@ -160,7 +176,7 @@ class AsyncTransaction:
                 self._grants[name].ensure_held()
         missing = tuple(dict.fromkeys(name for name in wanted if name not in self._grants))
         if missing:
-            operation = AcquireAll(missing, shared, limit != 0, number)
+            operation = AcquireAll(missing, shared, limit != 0, number, enclosing=enclosing)
             call = self._waiting(operation, until)
             result = await self._driver.request(call)
             if type(result) is not GrantedAll:
@@ -201,10 +217,31 @@ class AsyncTransaction:
             if not (isinstance(result, Failure) and result.code is Code.SESSION_EXPIRED):
                 result_of(result)
 
-    @on_loop(undo=lambda self, _: self._undo_begin())
     async def __aenter__(self) -> AsyncTransaction:
+        holder = Holder(self._channel, True)
+        try:
+            holder.begin()
+            return await self._enter(holder, holder.caller)
+        except BaseException:
+            holder.end()
+            raise
+
+    @on_loop(undo=lambda self, _: self._undo_begin())
+    async def _enter(self, holder: Holder, caller: object) -> AsyncTransaction:
         await self._ensure_begun()
+        self._leave()
+        self._holder = holder
+        if caller is not None:
+            self._blocks = self._driver.state(Holdings).transactions.setdefault(caller, [])
+            self._blocks.append(self)
         return self
+
+    def _leave(self) -> None:
+        """End its `with` block, if it is in one."""
+        if self in self._blocks:
+            self._blocks.remove(self)
+        if self._holder is not None:
+            self._holder.end()
 
     @on_loop(releases=True)
     async def __aexit__(
@@ -213,6 +250,7 @@ class AsyncTransaction:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._leave()
         if error is None:
             if not self._ended:
                 await self._commit()
@@ -319,8 +357,14 @@ class AsyncTransaction:
             return timeout_error(name, max(limit, 0.0), self._driver.outage)
         return error
 
+    def _is_part_of(self, deadlock: Deadlock) -> bool:
+        """Whether it was the victim, or held a lock in the cycle of a victim that it encloses."""
+        holders = [holder for _, holder, _ in deadlock.cycle]
+        return self._failure is not None or self._number in holders
+
     def _undo_begin(self) -> None:
         """Abort a transaction whose `__enter__` was interrupted."""
+        self._leave()
         if self._end():
             self._driver.submit(self._call(Abort(self._number)))
 
@@ -382,8 +426,8 @@ async def run(
             async with transaction:
                 result = function(transaction)
                 return await result if inspect.isawaitable(result) else result
-        except Deadlock:
-            pause = next(waiting, None) if transaction._failure is not None else None
+        except Deadlock as error:
+            pause = next(waiting, None) if transaction._is_part_of(error) else None
             if pause is None:
                 raise
         first = first or transaction.id
@@ -406,8 +450,8 @@ def run_blocking(
                 result = function(transaction)
                 refuse_awaitable(result, "the argument of Client.run")
                 return result
-        except Deadlock:
-            pause = next(waiting, None) if transaction._impl._failure is not None else None
+        except Deadlock as error:
+            pause = next(waiting, None) if transaction._impl._is_part_of(error) else None
             if pause is None:
                 raise
         first = first or transaction.id

@@ -1,11 +1,12 @@
 """Stores lock grants, waits and transactions, and the indexes over them.
 
-`claims`, `transactions` and `request_ids` are replicated state. The indexes are derived, but must
-have the same order on every replica: it decides who is notified, granted or aborted first.
+`claims`, `transactions`, `request_ids`, `nestings` and `timeouts` are replicated state. The indexes
+are derived, but must have the same order on every replica: it decides who is notified, granted or
+aborted first.
 
 Most grants are their own owner and never wait for a second lock, so they are indexed only by
-session and by lock. `owners` holds only transactions, nested locks and grants that wait for an
-upgrade.
+session and by lock. `owners` holds only transactions, nested locks, enclosing owners and grants
+that wait for an upgrade.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ..plugin import ClientId, SessionId
+from .deferrals import Deferrals
+from .messages import ExpireLock
 
 NAMES_MAX = 1_000
 """Locks in one AcquireAll."""
@@ -41,7 +44,8 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `before`: its token before that upgrade.
     - `refs`: the reference count of a claim requested with `once`; otherwise 0.
     - `reentry`: whether its transaction re-acquired it, and its mode at the time.
-    - `requesters`: the clients that requested this wait on behalf of its session.
+    - `requesters`: the clients that requested this wait on behalf of its session. A grant keeps
+      them while it is unconfirmed.
     """
 
     number: int
@@ -67,6 +71,20 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def upgrading(self) -> bool:
         return self.upgrade > 0 and self.shared
+
+    @property
+    def is_detached(self) -> bool:
+        """Whether this grant has outlasted its session. Its number then stands in for one."""
+        return self.session == self.number
+
+
+class Nesting(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The enclosing owners of a wait for the lock `name`. Part of the snapshot format."""
+
+    number: int
+    session: SessionId
+    name: str
+    owners: tuple[int, ...]
 
 
 class Transaction(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -124,11 +142,19 @@ class ClaimIndex:
         """The `Acquire.request_id` of each of those claims that has one."""
         self.failed: dict[int, Transaction] = {}
         """Maps each wait that ended in a deadlock to its victim."""
+        self.nestings: dict[int, Nesting] = {}
+        """By the claim that waits, oldest first."""
+        self.nested: dict[int, dict[int, Nesting]] = {}
+        """The same, by enclosing owner."""
+        self.unconfirmed: dict[SessionId, dict[int, Claim]] = {}
+        """The unconfirmed grants, by each requester's session, in no fixed order."""
+        self.timeouts = Deferrals(ExpireLock)
+        """By lock: when its exclusive grant ends, if that has a timeout."""
 
     def release(self) -> list[Any]:
         return [
             self.claims, self.holders, self.waits, self.owners, self.once, self.transactions,
-            self.request_ids,
+            self.request_ids, self.nestings, self.nested, self.unconfirmed, self.timeouts.until,
         ]  # fmt: skip
 
     def owner_of(self, claim: Claim) -> Owner | None:
@@ -171,6 +197,12 @@ class ClaimIndex:
             del waiting[number]
             if not waiting:
                 del self.waits[name]
+        if old is not None and old.token and old.requesters:
+            self._remove_unconfirmed(old)
+        if claim.token and claim.requesters:
+            self._add_unconfirmed(claim)
+        if number in self.nestings and claim.token and not claim.upgrading:
+            self._remove_nesting(number)
         claims[number] = claim
         index = self.holders if claim.token else self.waits
         of_lock = index.get(name)
@@ -202,6 +234,14 @@ class ClaimIndex:
         del self.claims[claim.session][number], of_lock[number]
         if not of_lock:
             del index[name]
+        if claim.token:
+            self.timeouts.until.pop(name, None)
+            if claim.requesters:
+                self._remove_unconfirmed(claim)
+            if claim.is_detached:
+                del self.claims[number]
+        if number in self.nestings:
+            self._remove_nesting(number)
         if claim.refs:
             self._remove_once(claim)
         if claim.upgrade:
@@ -219,6 +259,14 @@ class ClaimIndex:
                 del owner.names[name]
             if not owner.claims and owner.transaction is None:
                 del self.owners[key]
+
+    def detach(self, claim: Claim) -> None:
+        """Take a grant that has a timeout out of its session."""
+        number, deadline_us = claim.number, self.timeouts.until[claim.name]
+        self.remove(claim)
+        self.claims[number] = {}
+        self.put(Claim(number, number, claim.client, claim.name, False, 0, 0, claim.token))
+        self.timeouts.defer(claim.name, deadline_us)
 
     def put_transaction(self, transaction: Transaction) -> None:
         """Add or replace a transaction."""
@@ -293,6 +341,8 @@ class ClaimIndex:
             if of_lock and next(reversed(of_lock)) > number:
                 self._unsorted[claim.token > 0, claim.name] = None
             of_lock[number] = claim
+            if claim.token and claim.requesters:
+                self._add_unconfirmed(claim)
             if claim.owner or claim.upgrade or claim.refs:
                 self._unindexed.append(claim)
 
@@ -322,6 +372,9 @@ class ClaimIndex:
             self.upgrades[claim.upgrade] = claim
             if claim.shared:
                 self.upgrading.setdefault(claim.name, {})[claim.number] = claim
+        for nesting in self.nestings.values():
+            self._index_nesting(nesting)
+        self.timeouts.rebuild()
 
     def check_indexes(self, sessions: Container[SessionId], ending: Container[SessionId]) -> None:
         """Assert that the indexes equal freshly built ones."""
@@ -330,11 +383,21 @@ class ClaimIndex:
             for transaction in of_session.values():
                 fresh.put_transaction(transaction)
         for session, rows in self.claims.items():
-            assert session in sessions or session in ending
+            is_detached = list(rows) == [session] and rows[session].name in self.timeouts.until
+            assert session in sessions or session in ending or is_detached
             assert list(rows) == sorted(rows)
             fresh.restore_claims(session, rows.values())
         assert all(session in self.claims for session in self.transactions)
+        fresh.nestings = self.nestings
         fresh.finish_restore()
+        assert self.nested == fresh.nested and self.unconfirmed == fresh.unconfirmed
+        assert all(session in sessions or session in ending for session in self.unconfirmed)
+        for number, nesting in self.nestings.items():
+            wait = self.claims[nesting.session][number]
+            assert not wait.token or wait.upgrading
+        for name in self.timeouts.until:
+            assert [claim.shared for claim in self.holders[name].values()] == [False]
+        self.timeouts.check()
         for name in ("holders", "waits", "upgrading"):
             ours, theirs = getattr(self, name), getattr(fresh, name)
             assert ours == theirs, name
@@ -380,6 +443,44 @@ class ClaimIndex:
         if not numbers:
             del self.once[claim.session, claim.name]
         self.request_ids.pop(claim.number, None)
+
+    # Unconfirmed grants
+
+    def _add_unconfirmed(self, claim: Claim) -> None:
+        for session, _ in claim.requesters:
+            self.unconfirmed.setdefault(session, {})[claim.number] = claim
+
+    def _remove_unconfirmed(self, claim: Claim) -> None:
+        for session in dict(claim.requesters):
+            del self.unconfirmed[session][claim.number]
+            if not self.unconfirmed[session]:
+                del self.unconfirmed[session]
+
+    # Enclosing owners
+
+    def nest(self, wait: Claim, enclosing: Iterable[int]) -> None:
+        """Record the other owners of its session that wait with a wait."""
+        others = dict.fromkeys(one for one in enclosing if one != (wait.owner or wait.number))
+        owners = tuple(one for one in others if self.find_owner(wait.session, one) is not None)
+        if owners:
+            self.nestings[wait.number] = Nesting(wait.number, wait.session, wait.name, owners)
+            self._index_nesting(self.nestings[wait.number])
+
+    def waiting_owners(self, wait: Claim) -> tuple[int, ...]:
+        """Return the owners that cannot go on before a wait has ended, its own first."""
+        nesting = self.nestings.get(wait.number)
+        return wait.owner or wait.number, *(nesting.owners if nesting else ())
+
+    def _index_nesting(self, nesting: Nesting) -> None:
+        for owner in nesting.owners:
+            self.find_owner(nesting.session, owner)  # indexes a standalone grant
+            self.nested.setdefault(owner, {})[nesting.number] = nesting
+
+    def _remove_nesting(self, number: int) -> None:
+        for owner in self.nestings.pop(number).owners:
+            del self.nested[owner][number]
+            if not self.nested[owner]:
+                del self.nested[owner]
 
     # Owners
 

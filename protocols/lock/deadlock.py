@@ -3,7 +3,8 @@
 A wait depends on every incompatible holder of its lock, on every pending upgrade (if the wait is
 shared), and on every earlier wait it may not overtake. An owner needs everything it waits for, so
 there is a deadlock exactly when there is a cycle of owners (Coffman, Elphick & Shoshani 1971;
-earlier waits are the "soft edges" of PostgreSQL's detector).
+earlier waits are the "soft edges" of PostgreSQL's detector). An owner also waits for whatever the
+code that it encloses waits for.
 
 One exception: an owner that requests a lock it already waits for does not wait for itself, since
 the first wait was probably abandoned. If that wait is granted after all, the sweep finds the cycle.
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import TypeAlias
 
 from ..plugin import SessionId
@@ -34,7 +36,7 @@ STRIDE = 64
 """Most claims visited in one step."""
 
 Cycle: TypeAlias = list[tuple[Claim, Claim]]
-"""Pairs of (wait, blocking claim). The blocker's owner owns the next pair's wait."""
+"""Pairs of (wait, blocking claim). The blocker's owner owns or encloses the next pair's wait."""
 
 
 def owner_id(claim: Claim) -> int:
@@ -55,6 +57,13 @@ def blocks(claim: Claim, wait: Claim) -> bool:
     if claim.token:
         return not (claim.shared and wait.shared) or claim.upgrading
     return claim.number < wait.number and not (claim.shared and wait.shared)
+
+
+def is_edge(index: ClaimIndex, wait: Claim, claim: Claim) -> bool:
+    """Whether `wait` depends on `claim`, of the same lock. An earlier wait of the same code does
+    not count, because it may still be withdrawn."""
+    is_own_wait = not claim.token and owner_id(claim) in index.waiting_owners(wait)
+    return blocks(claim, wait) and not is_own_wait
 
 
 def search_backwards(
@@ -83,15 +92,20 @@ def search_backwards(
                 limit -= 1
                 if limit < 0:
                     return None, False
-                owner = owner_id(wait)
                 if wait.session not in alive or not blocks(claim, wait):
                     continue
-                if owner == owner_id(claim) and not claim.token:
+                owner, *enclosing = owners = index.waiting_owners(wait)
+                if owner_id(claim) in owners and not claim.token:
                     covered.pop(claim.name, None)
                     again = True  # it waits for those in between
-                elif owner == root:
+                    continue
+                if root in owners:
                     return _closed(follows, (wait, claim), root), True
-                elif owner not in follows:
+                for other in enclosing:
+                    if other not in follows and other in index.owners:
+                        follows[other] = (wait, claim)
+                        ahead.append(index.owners[other].claims.values())
+                if owner not in follows:
                     follows[owner] = (wait, claim)
                     found = _owner_of(index, wait)
                     if found is not None:
@@ -196,7 +210,10 @@ class Search:
         index = self._index
         if isinstance(node, int):
             owner = index.owners.get(node)
-            return iter(()) if owner is None else self._waits(owner)
+            if owner is None:
+                return iter(())
+            nested = [(one.name, one.number) for one in index.nested.get(node, {}).values()]
+            return chain(self._waits(owner), nested)
         if isinstance(node, str):
             return self._waiting(index.holders.get(node, {}).values())
         name, number = node
@@ -239,7 +256,9 @@ class Search:
         for claim in list(claims):
             self.visited += 1
             owner = owners.get(claim.owner or claim.number)
-            if owner is None or not owner.waits or claim.number not in owner.claims:
+            if owner_id(claim) in self._index.nested:
+                yield owner_id(claim)
+            elif owner is None or not owner.waits or claim.number not in owner.claims:
                 if not self.visited % STRIDE:
                     yield NOTHING
             elif len(owner.waits) > 1:
@@ -299,12 +318,14 @@ class Search:
         return cycle
 
     def _blocker(self, wait: Claim, following: Claim) -> Claim | None:
-        """Find a claim of `following`'s owner that blocks `wait`. The owner's own earlier wait does
-        not count, because it may still be withdrawn."""
-        owner = self._index.owner_of(following)
+        """Find a claim that `wait` depends on, and whose owner waits for `following`."""
+        index = self._index
+        owner = index.owner_of(following)
         claims = [following] if owner is None else list(owner.claims.values())
-        own = owner_id(wait) == owner_id(following)
+        for other in index.waiting_owners(following)[1:]:
+            if other in index.owners:
+                claims += index.owners[other].claims.values()
         for claim in claims:
-            if claim.name == wait.name and blocks(claim, wait) and (claim.token or not own):
+            if claim.name == wait.name and is_edge(index, wait, claim):
                 return claim
         return None

@@ -1,12 +1,15 @@
 """Locks that grant nothing until the leader proposes `ResumeGranting`.
 
 A lock is deferred for the lock delay of an expired holder, or when a command runs out of budget.
+The same class keeps the timeouts of grants, for which the leader proposes `ExpireLock`.
 """
 
 from __future__ import annotations
 
 import heapq
+from collections.abc import Callable
 
+from ..plugin import Internal
 from .messages import ResumeGranting
 
 _HEAP_SLACK = 1_000
@@ -15,7 +18,9 @@ _HEAP_SLACK = 1_000
 class Deferrals:
     """`until` maps locks to deadlines in log time and is replicated. The heap is derived."""
 
-    def __init__(self) -> None:
+    def __init__(self, command: Callable[[str, int], Internal] = ResumeGranting) -> None:
+        """`command` takes a lock and its deadline."""
+        self._command = command
         self.until: dict[str, int] = {}
         self._heap: list[tuple[int, str]] = []
 
@@ -38,20 +43,20 @@ class Deferrals:
         self._drop_stale()
         return self._heap[0][0] if self._heap else None
 
-    def due(self, time_us: int, limit: int) -> list[ResumeGranting]:
-        """Return up to `limit` commands that open locks whose deferral is over, earliest first."""
-        found: list[ResumeGranting] = []
+    def due(self, time_us: int, limit: int) -> list[Internal]:
+        """Return up to `limit` commands for locks whose deadline has passed, earliest first."""
+        found: list[tuple[int, str]] = []
         while len(found) < limit:
             self._drop_stale()
             if not self._heap or self._heap[0][0] > time_us:
                 break
-            deadline_us, name = first = heapq.heappop(self._heap)
+            first = heapq.heappop(self._heap)
             while self._heap and self._heap[0] == first:
                 heapq.heappop(self._heap)  # deferred twice with the same deadline
-            found.append(ResumeGranting(name, deadline_us))
-        for opening in found:
-            heapq.heappush(self._heap, (opening.deadline_us, opening.name))
-        return found
+            found.append(first)
+        for entry in found:
+            heapq.heappush(self._heap, entry)
+        return [self._command(name, deadline_us) for deadline_us, name in found]
 
     def rebuild(self) -> None:
         self._heap = [(deadline_us, name) for name, deadline_us in self.until.items()]

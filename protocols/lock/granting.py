@@ -12,8 +12,9 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from .. import features
 from ..plugin import ClientId, Moment, SessionId
-from .claims import NOT_REENTERED, REENTERED_SHARED, Claim, ClaimIndex
+from .claims import NOT_REENTERED, REENTERED_SHARED, Claim, ClaimIndex, Requester
 from .deferrals import Deferrals
 from .events import EventLog
 from .messages import GrantAllNotification, GrantNotification
@@ -141,13 +142,17 @@ class Granter:
     def _grant(self, moment: Moment, name: str, granted: list[Claim]) -> None:
         token = self.next_token(moment, name)
         for wait in granted:
-            self._hold(wait, token)
+            self._hold(moment, wait, token)
             for client in dict.fromkeys(self._live_requesters(wait)) or (wait.client,):
                 moment.notify(client, GrantNotification(wait.session, wait.number, token))
         self.budget -= len(granted)
 
-    def _hold(self, wait: Claim, token: int) -> None:
+    def _hold(self, moment: Moment, wait: Claim, token: int) -> None:
         reentered = not wait.refs and len(wait.requesters) > 1
+        requesters: tuple[Requester, ...] = ()
+        if wait.requesters and moment.supports(features.UNCONFIRMED_GRANTS):
+            others = [one for one in wait.requesters if one[0] != wait.session]
+            requesters = tuple(one for one in others if one[0] in self.alive)
         claim = Claim(
             wait.number,
             wait.session,
@@ -160,6 +165,7 @@ class Granter:
             wait.group,
             refs=self._live_refs(wait),
             reentry=REENTERED_SHARED if reentered else NOT_REENTERED,
+            requesters=requesters,
         )
         self._index.put(claim)
         self._events.record("granted", claim)
@@ -241,7 +247,7 @@ class Granter:
         members = self._index.members(self._index.claims[wait.session][wait.group])
         tokens = tuple(self.next_token(moment, member.name) for member in members)
         for member, token in zip(members, tokens, strict=True):
-            self._hold(member, token)
+            self._hold(moment, member, token)
         self._obstacles.pop(wait.group, None)
         self.budget -= len(members)
         moment.notify(wait.client, GrantAllNotification(wait.session, wait.group, tokens))

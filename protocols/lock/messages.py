@@ -11,6 +11,13 @@ A deadlock's *victim* is the highest waiting owner, and its wait fails with DEAD
 `Failure.detail` holds the cycle as three strings per edge: waiting owner, holding owner, lock name.
 A victim that is a transaction also loses all its locks, as every victim does before cluster version
 6. Its other waits and later requests then fail too, until the client sends `Abort` or `Commit`.
+
+A wait's *enclosing* owners are the other owners that its code is nested in, such as a block around
+a transaction. They wait with it, so a cycle can pass through their locks. They lose none of them.
+
+A client can wait for a lock in another client's session, as the HTTP gateway does. If it crashes,
+nobody learns of the grant. So that grant is *unconfirmed*: it ends with the sessions of its
+requesters, unless one of them repeats the request. Use the token only after that repeat.
 """
 
 from __future__ import annotations
@@ -24,7 +31,13 @@ CLAIMS_PER_OWNER_MAX = 1_000
 
 REQUEST_ID_BYTES = 16
 
+ENCLOSING_MAX = 8
+"""Enclosing owners of one wait. Each costs a search for a cycle."""
 
+TIMEOUT_MAX_US = 10 * 365 * 86_400_000_000
+
+
+@since(11, "enclosing")
 @since(10, "request_id")
 @declare(permission=writes("name"), prevalidated=True, adds_state=True)
 class Acquire(Operation, frozen=True, tag=0):
@@ -37,6 +50,7 @@ class Acquire(Operation, frozen=True, tag=0):
     - `once`: a request and its repeats share one reference-counted claim, which the last `Cancel`
       or `Withdraw` removes. Ignored with `owner`.
     - `request_id`: up to 16 bytes that a repeat has in common with its request.
+    - `enclosing`: up to 8 other owners that wait with it. Those that the session lacks are ignored.
     """
 
     name: str
@@ -46,6 +60,7 @@ class Acquire(Operation, frozen=True, tag=0):
     lock_delay_us: int = 0
     once: bool = False
     request_id: bytes = b""
+    enclosing: tuple[int, ...] = ()
 
 
 class Granted(Result, frozen=True, tag=1):
@@ -158,6 +173,7 @@ class Begun(Result, frozen=True, tag=13):
     transaction: int
 
 
+@since(11, "enclosing")
 @declare(permission=writes("names"), adds_state=True)
 class AcquireAll(Operation, frozen=True, tag=14):
     """Request 1 to 1,000 distinct locks atomically. The fields are as in Acquire.
@@ -172,6 +188,7 @@ class AcquireAll(Operation, frozen=True, tag=14):
     wait: bool = True
     owner: int = 0
     lock_delay_us: int = 0
+    enclosing: tuple[int, ...] = ()
 
 
 class GrantedAll(Result, frozen=True, tag=15):
@@ -212,6 +229,7 @@ class Ended(Result, frozen=True, tag=19):
     taken: str = ""
 
 
+@since(11, "enclosing")
 @declare(permission=writes("name"), adds_state=False)
 class Upgrade(Operation, frozen=True, tag=20):
     """Make a shared grant exclusive, ahead of all waiters.
@@ -219,12 +237,13 @@ class Upgrade(Operation, frozen=True, tag=20):
     Returns `Converted`, or `Queued` followed by `GrantNotification` with this operation's number.
     Meanwhile the grant stays shared and no new shared grants are made. One of two concurrent
     upgrades gets DEADLOCK. Also fails with NOT_HELD, or WOULD_BLOCK if `wait` is false. `Cancel`
-    and `Withdraw` restore the shared grant and its token.
+    and `Withdraw` restore the shared grant and its token. `enclosing` is as in Acquire.
     """
 
     name: str
     grant: int
     wait: bool = True
+    enclosing: tuple[int, ...] = ()
 
 
 @declare(permission=writes("name"), adds_state=False)
@@ -302,7 +321,7 @@ class LockEvents(Result, frozen=True, tag=29):
     """Events in order, as (kind, lock name, client name, session, operation number, token).
 
     Kinds: granted, released, waiting, withdrawn, upgraded, downgraded, aborted (deadlock victim),
-    expired (with its session), forced. The client name is "" once its session has ended.
+    expired (with its session or timeout), forced. The client name is "" once its session has ended.
 
     Continue watching from `revision`. If `complete` is false, events were missed (1,000 are kept,
     in memory): list the locks again and watch from that list's revision.
@@ -329,10 +348,46 @@ class BreakDeadlock(Internal, frozen=True, tag=31):
     edges: tuple[tuple[str, int, int], ...]
 
 
+@since(11)
+@declare(permission=writes("name"), adds_state=False)
+class SetLockTimeout(Operation, frozen=True, tag=32):
+    """Make the exclusive grant with this token end `timeout_us` from now, and not with its session.
+
+    Returns `LockTimeoutSet` or NOT_HELD. Only its own session can give a grant its first timeout.
+    From then on any session can change it, because the holder may have lost its own. A downgrade
+    removes the timeout.
+    """
+
+    name: str
+    token: int
+    timeout_us: int
+
+
+class LockTimeoutSet(Result, frozen=True, tag=33):
+    pass
+
+
+@since(11)
+@declare(permission=writes("name"), adds_state=False)
+class ReleaseTimed(Operation, frozen=True, tag=34):
+    """Release a grant that `SetLockTimeout` would accept. Returns `Released` or NOT_HELD."""
+
+    name: str
+    token: int
+
+
+@since(11)
+class ExpireLock(Internal, frozen=True, tag=35):
+    """End the grant whose timeout passed at `deadline_us`, unless that has changed since."""
+
+    name: str
+    deadline_us: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Acquire, Granted, Queued, Release, Released, GrantNotification, Inspect, ListLocks, LockStates,
     Graph, GraphEdges, ResumeGranting, BeginTransaction, Begun, AcquireAll, GrantedAll,
     GrantAllNotification, Commit, Abort, Ended, Upgrade, Downgrade, Converted, AbortNotification,
     Withdraw, ForceRelease, ForceReleased, RevokeNotification, Watch, LockEvents, SetDetection,
-    BreakDeadlock,
+    BreakDeadlock, SetLockTimeout, LockTimeoutSet, ReleaseTimed, ExpireLock,
 )  # fmt: skip

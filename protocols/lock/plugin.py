@@ -1,4 +1,4 @@
-"""The lock plugin: validates requests, sweeps for deadlocks and reopens deferred locks.
+"""The lock plugin: validates requests, sweeps for deadlocks, and ends deferrals and timeouts.
 
 Only the leader checks deadlines and the whole graph. It proposes what it finds, and the table
 checks again when the entry is applied.
@@ -20,8 +20,10 @@ from ..metrics import Metric, described
 from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, Request, run_queries
 from .messages import (
     CLAIMS_PER_OWNER_MAX,
+    ENCLOSING_MAX,
     MESSAGES,
     REQUEST_ID_BYTES,
+    TIMEOUT_MAX_US,
     Acquire,
     AcquireAll,
     BreakDeadlock,
@@ -29,7 +31,9 @@ from .messages import (
     ForceRelease,
     LockEvents,
     Release,
+    ReleaseTimed,
     SetDetection,
+    SetLockTimeout,
     Upgrade,
     Watch,
 )
@@ -41,7 +45,7 @@ DETECTIONS = ("both", "enqueue", "sweep")
 """Names of the deadlock detection modes, indexed by mode number."""
 
 OPENINGS_MAX = 8
-"""Deferred locks opened by one entry; each may grant 1,000 waits."""
+"""Deferrals, and timeouts, that one entry ends; each may grant 1,000 waits."""
 
 BREAKS_MAX = 8
 """Deadlocks broken by one entry; each may release 1,000 locks."""
@@ -51,6 +55,8 @@ LOCK_DELAY_MAX_US = 3_600_000_000
 _BAD_DELAY = Failure(Code.MALFORMED, "lock_delay must be from 0 seconds to 1 hour")
 _BAD_REQUEST_ID = Failure(Code.MALFORMED, f"request_id has at most {REQUEST_ID_BYTES} bytes")
 _BAD_NAMES = Failure(Code.MALFORMED, f"request 1 to {CLAIMS_PER_OWNER_MAX} distinct locks at once")
+_BAD_ENCLOSING = Failure(Code.MALFORMED, f"name at most {ENCLOSING_MAX} enclosing owners")
+_BAD_TIMEOUT = Failure(Code.MALFORMED, "a lock's timeout must be from 0 seconds to 10 years")
 
 
 def _check_acquire(operation: Acquire) -> Failure | None:
@@ -58,6 +64,8 @@ def _check_acquire(operation: Acquire) -> Failure | None:
         return _BAD_DELAY
     if len(operation.request_id) > REQUEST_ID_BYTES:
         return _BAD_REQUEST_ID
+    if len(operation.enclosing) > ENCLOSING_MAX:
+        return _BAD_ENCLOSING
     return None if is_valid_name(operation.name) else BAD_NAME
 
 
@@ -67,7 +75,17 @@ def _check_acquire_all(operation: AcquireAll) -> Failure | None:
         return _BAD_DELAY
     if not 1 <= len(names) <= CLAIMS_PER_OWNER_MAX or len(dict.fromkeys(names)) < len(names):
         return _BAD_NAMES
+    if len(operation.enclosing) > ENCLOSING_MAX:
+        return _BAD_ENCLOSING
     return None if all(is_valid_name(name) for name in names) else BAD_NAME
+
+
+def _check_upgrade(operation: Upgrade) -> Failure | None:
+    return _BAD_ENCLOSING if len(operation.enclosing) > ENCLOSING_MAX else refuse_name(operation)
+
+
+def _check_timeout(operation: SetLockTimeout) -> Failure | None:
+    return refuse_name(operation) if 0 <= operation.timeout_us <= TIMEOUT_MAX_US else _BAD_TIMEOUT
 
 
 WATCH_PAUSE_S = 0.05
@@ -89,9 +107,11 @@ class LockPlugin(ValidatingPlugin):
         Acquire: _check_acquire,
         AcquireAll: _check_acquire_all,
         Release: refuse_name,
-        Upgrade: refuse_name,
+        Upgrade: _check_upgrade,
         Downgrade: refuse_name,
         ForceRelease: refuse_name,
+        SetLockTimeout: _check_timeout,
+        ReleaseTimed: refuse_name,
     }
 
     def __init__(self, detection: str = "both") -> None:
@@ -156,11 +176,11 @@ class LockPlugin(ValidatingPlugin):
             and (swept := self._sweep.deadline(table.index, now)) is not None
         ):
             wanted.append(swept)
-        deadline_us = table.deferrals.next_us()
-        if deadline_us is not None:
-            # Log time can lag the clock; an early wake-up just reschedules.
-            left_us = deadline_us - self.port.log_time_us(CONTROL)
-            wanted.append(now + max(0, left_us) / 1e6)
+        for deadlines in (table.deferrals, table.index.timeouts):
+            if deadlines.until and (deadline_us := deadlines.next_us()) is not None:
+                # Log time can lag the clock; an early wake-up just reschedules.
+                left_us = deadline_us - self.port.log_time_us(CONTROL)
+                wanted.append(now + max(0, left_us) / 1e6)
         return max(self._retry_at(), min(wanted)) if wanted else None
 
     def on_deadline(self) -> None:
@@ -171,7 +191,8 @@ class LockPlugin(ValidatingPlugin):
         if table.resolver.detection != ENQUEUE:
             self._breaks += self._sweep.advance(table.index, table.alive, now)
         proposals: list[Internal] = []
-        proposals += table.deferrals.due(self.port.log_time_us(CONTROL), OPENINGS_MAX)
+        for deadlines in (table.deferrals, table.index.timeouts):
+            proposals += deadlines.due(self.port.log_time_us(CONTROL), OPENINGS_MAX)
         proposals += self._breaks[:BREAKS_MAX]
         del self._breaks[:BREAKS_MAX]
         if table.resolver.detection != self._mode:

@@ -17,7 +17,7 @@ from ..errors import Code
 from ..migration import rules
 from ..plugin import Failure, Moment, Result, SessionId
 from .claims import Claim, ClaimIndex, Edge, Transaction
-from .deadlock import Cycle, Search, blocks, owner_id, search_backwards, victim_of
+from .deadlock import Cycle, Search, is_edge, owner_id, search_backwards, victim_of
 from .granting import Granter
 from .messages import (
     AbortNotification,
@@ -77,17 +77,18 @@ class DeadlockResolver:
         victim = self._index.failed.get(number)
         return deadlock(victim.cycle) if victim and victim.session == session else None
 
-    def resolve(self, moment: Moment, root: int, request: int) -> Result | None:
-        """Break the deadlocks that owner `root` caused by starting to wait.
+    def resolve(self, moment: Moment, claim: Claim, request: int) -> Result | None:
+        """Break the deadlocks that a claim caused by starting to wait, or by its upgrade.
 
         Return the failure of its operation numbered `request`, if that has failed.
         """
         if self.detection == SWEEP:
             return None
+        root, owners = owner_id(claim), self._index.waiting_owners(claim)
         response: Result | None = None
         names: dict[str, None] = {}
         for _ in range(VICTIMS_MAX):
-            cycle = self._cycle_through(root)
+            cycle = next(filter(None, map(self._cycle_through, owners)), None)
             if cycle is None:
                 break
             if self._withdraw_abandoned(cycle, names):
@@ -105,7 +106,7 @@ class DeadlockResolver:
 
     def _cycle_through(self, root: int) -> Cycle | None:
         owner = self._index.owners.get(root)
-        if owner is None or not owner.waits:
+        if owner is None or not (owner.waits or root in self._index.nested):
             return None
         cycle, finished = search_backwards(self._index, self._granter.alive, root, BACKWARDS_MAX)
         if not finished:
@@ -187,7 +188,7 @@ class DeadlockResolver:
         cycle = [found for edge in operation.edges if (found := self._edge(*edge)) is not None]
         following = [*cycle[1:], *cycle[:1]]
         if len(cycle) == len(operation.edges) > 0 and all(
-            (owner_id(claim), claim.session) == (owner_id(after), after.session)
+            owner_id(claim) in self._index.waiting_owners(after) and claim.session == after.session
             for (_, claim), (after, _) in zip(cycle, following, strict=True)
         ):
             names: dict[str, None] = {}
@@ -203,8 +204,7 @@ class DeadlockResolver:
         claim = holders.get(other) or waiting.get(other)
         if wait is None or claim is None or wait.session not in self._granter.alive:
             return None
-        own = owner_id(wait) == owner_id(claim)
-        return (wait, claim) if blocks(claim, wait) and (claim.token or not own) else None
+        return (wait, claim) if is_edge(self._index, wait, claim) else None
 
     def check(self) -> None:
         if not self.may_have_missed:

@@ -9,7 +9,7 @@ import msgspec
 
 from ..plugin import SessionId
 from ..replica.snapshot import SharedNumbers, copy_items, cut
-from .claims import Claim, ClaimIndex, Transaction
+from .claims import Claim, ClaimIndex, Nesting, Transaction
 from .deferrals import Deferrals
 from .events import EventLog
 from .resolver import DeadlockResolver
@@ -17,7 +17,7 @@ from .resolver import DeadlockResolver
 ROWS_MAX = 1_000
 """Rows in one chunk."""
 
-_SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS, _REQUEST_IDS = range(5)
+_SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS, _REQUEST_IDS, _NESTINGS, _TIMEOUTS = range(7)
 
 
 def capture(
@@ -27,7 +27,12 @@ def capture(
     claims, transactions = index.share()
     scalars = (events.revision, resolver.detection)
     deferred = copy_items(deferrals.until)
-    chunks = _encode(scalars, deferred, claims, transactions, index.request_ids.copy())
+    tables: dict[int, Iterator[object]] = {
+        _REQUEST_IDS: copy_items(index.request_ids),
+        _NESTINGS: iter(list(index.nestings.values())),
+        _TIMEOUTS: copy_items(index.timeouts.until),
+    }
+    chunks = _encode(scalars, deferred, claims, transactions, tables)
 
     def shared() -> Iterator[bytes]:
         try:
@@ -46,7 +51,7 @@ def _encode(
     deferred: Iterator[tuple[str, int]],
     claims: list[tuple[SessionId, dict[int, Claim]]],
     transactions: list[Transaction],
-    request_ids: dict[int, bytes],
+    tables: dict[int, Iterator[object]],
 ) -> Iterator[bytes]:
     encode = msgspec.msgpack.encode
     yield encode((_SCALARS, scalars))
@@ -67,9 +72,9 @@ def _encode(
         yield encode((_CLAIMS, rows))
     for ended in cut(transactions):
         yield encode((_TRANSACTIONS, ended))
-    ids = iter(request_ids.items())
-    while some := list(islice(ids, ROWS_MAX)):
-        yield encode((_REQUEST_IDS, some))
+    for kind, table in tables.items():
+        while some := list(islice(table, ROWS_MAX)):
+            yield encode((kind, some))
 
 
 def restore(
@@ -93,6 +98,10 @@ def restore(
             index.restore_claims(session, [_sharing(claim, numbers) for claim in claims])
     elif kind == _REQUEST_IDS:
         index.request_ids.update(rows)
+    elif kind == _NESTINGS:
+        index.nestings.update((one.number, one) for one in msgspec.convert(rows, list[Nesting]))
+    elif kind == _TIMEOUTS:
+        index.timeouts.until.update(rows)
     else:
         for transaction in msgspec.convert(rows, list[Transaction]):
             index.put_transaction(transaction)

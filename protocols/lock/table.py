@@ -12,6 +12,9 @@ between exclusive holders, even if the lock was idle in between. A downgrade sta
 Deadlocks. Only a new wait or an upgrade can close a cycle, since a grant goes to a request that was
 already next. Those operations call the resolver.
 
+Timeouts. An exclusive grant with a timeout ends by release or by `ExpireLock`. If its session ends
+first, it stays an ordinary claim, so every listing and forced release finds it.
+
 Failure texts returned by `apply` are replicated state. Rewording one makes replicas of different
 versions diverge.
 """
@@ -59,16 +62,20 @@ from .messages import (
     Converted,
     Downgrade,
     Ended,
+    ExpireLock,
     ForceRelease,
     ForceReleased,
     Granted,
     GrantedAll,
+    LockTimeoutSet,
     Queued,
     Release,
     Released,
+    ReleaseTimed,
     ResumeGranting,
     RevokeNotification,
     SetDetection,
+    SetLockTimeout,
     Upgrade,
     Withdraw,
 )
@@ -134,6 +141,9 @@ class LockTable:
             Upgrade: self._upgrade,
             Downgrade: self._downgrade,
             ForceRelease: self._force,
+            SetLockTimeout: self._set_timeout,
+            ReleaseTimed: self._release_timed,
+            ExpireLock: self._expire,
             ResumeGranting: self._open,
             SetDetection: self._set_detection,
             BreakDeadlock: self.resolver.break_cycle,
@@ -152,7 +162,7 @@ class LockTable:
         return self._sessions.sessions
 
     def deadlines_pending(self) -> bool:
-        return bool(self.deferrals.until)
+        return bool(self.deferrals.until or self.index.timeouts.until)
 
     def may_unload(self) -> bool:
         return True
@@ -178,6 +188,26 @@ class LockTable:
         return [claim.name for claim in self.index.claims.get(session, {}).values()]
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
+        count = self._end_requester(moment, session, limit)
+        return count if count == limit else count + self._end_claims(moment, session, limit - count)
+
+    def _end_requester(self, moment: Moment, session: SessionId, limit: int) -> int:
+        """Drop the unconfirmed grants that no other requester can confirm."""
+        grants = self.index.unconfirmed.get(session)
+        if grants is None:
+            return 0
+        self._granter.budget = STEP
+        self.ages.mark(moment)
+        claims = [grants[number] for number in sorted(grants)[:limit]]
+        for claim in claims:
+            if others := tuple(one for one in claim.requesters if one[0] != session):
+                self.index.put(replace(claim, requesters=others))
+            else:
+                self._granter.drop(claim, "expired")
+        self._granter.advance_all(moment, {claim.name: None for claim in claims})
+        return len(claims)
+
+    def _end_claims(self, moment: Moment, session: SessionId, limit: int) -> int:
         index = self.index
         if index.copy_on_write:
             index.unshare(session)
@@ -189,6 +219,9 @@ class LockTable:
         expired = self._sessions.expired(session)
         dropped = list(islice(claims.values(), limit))
         for claim in dropped:
+            if claim.token and claim.name in index.timeouts.until:
+                index.detach(claim)
+                continue
             self._granter.drop(claim, "expired" if expired else "released")
             if expired and claim.token and claim.lock_delay_us:
                 deadline_us = moment.time_us + claim.lock_delay_us
@@ -328,7 +361,9 @@ class LockTable:
         self.events.recent.append(("waiting", claim))
         if operation.owner:
             index.add_to_owner(index.owners[operation.owner], claim)
-            return self.resolver.resolve(moment, operation.owner, number) or Queued(number)
+        if operation.owner or operation.enclosing:
+            index.nest(claim, operation.enclosing)
+            return self.resolver.resolve(moment, claim, number) or Queued(number)
         return Queued(number)
 
     def _add_reference(self, moment: Moment, operation: Acquire, claim: Claim) -> Result:
@@ -339,7 +374,7 @@ class LockTable:
             return WOULD_BLOCK
         if not claim.token:
             return self._join(moment, replace(claim, refs=claim.refs + 1))
-        self.index.put(replace(claim, client=moment.client, refs=claim.refs + 1))
+        self.index.put(replace(claim, client=moment.client, refs=claim.refs + 1, requesters=()))
         return Granted(claim.number, claim.token)
 
     def _join(self, moment: Moment, wait: Claim) -> Result:
@@ -390,10 +425,12 @@ class LockTable:
             index.put(claim)
             if number == owner_id(claim):
                 index.ensure_owner(claim)
+            if not free:
+                index.nest(claim, operation.enclosing)
             self.events.record("granted" if free else "waiting", claim)
         if free:
             return GrantedAll(first, tuple(tokens))
-        return self.resolver.resolve(moment, operation.owner or first, first) or Queued(first)
+        return self.resolver.resolve(moment, claim, first) or Queued(first)
 
     def _check_owner(self, moment: Moment, owner: Owner, operation: Acquire) -> Result | None:
         """Handle victims, re-entry and the owner's limit. None means: acquire as usual."""
@@ -412,12 +449,12 @@ class LockTable:
                 mode = REENTERED_SHARED if claim.shared else REENTERED_EXCLUSIVE
                 reentry = max(claim.reentry, mode)
                 client = claim.client if claim.upgrading else moment.client
-                if (reentry, client) != (claim.reentry, claim.client):
-                    claim = replace(claim, client=client, reentry=reentry)
+                if (reentry, client) != (claim.reentry, claim.client) or claim.requesters:
+                    claim = replace(claim, client=client, reentry=reentry, requesters=())
                     self.index.put(claim)
                 if operation.shared:
                     return Converted(number, claim.token, claim.shared)
-                return self._convert(moment, claim, operation.wait)
+                return self._convert(moment, claim, operation)
         return OWNER_FULL if len(owner.claims) >= CLAIMS_PER_OWNER_MAX else None
 
     def _check_owner_all(self, session: SessionId, operation: AcquireAll) -> Result | None:
@@ -446,7 +483,7 @@ class LockTable:
         claim = claims[number]
         if operation.token and operation.token != claim.token:
             return NOT_HELD
-        if index.owners or claim.upgrade or claim.refs:
+        if index.owners or claim.upgrade or claim.refs or claim.requesters or index.timeouts.until:
             index.remove(claim)
         else:  # hot path: `ClaimIndex.remove`, inlined
             del claims[number]
@@ -492,6 +529,8 @@ class LockTable:
             dropped = index.granted(session, number)
             if not dropped:
                 return self.resolver.failure_of(session, number)
+        elif claim.token and claim.requesters == (self._requester(moment),):
+            dropped = [claim]  # Nobody else can confirm it.
         elif (claim.refs or len(claim.requesters)) > 1:
             requesters = list(claim.requesters)
             # Cancel comes from the requester's current session, Withdraw from a later one.
@@ -533,13 +572,44 @@ class LockTable:
             self.notes.append(f"lock {name!r} was taken by force from {of} by {by!r}")
         return ForceReleased(taken)
 
+    # Timeouts
+
+    def _set_timeout(self, moment: Moment, operation: SetLockTimeout) -> Result:
+        claim = self._timed_grant(moment.session, operation.name, operation.token)
+        if claim is None:
+            return NOT_HELD
+        self.index.timeouts.defer(claim.name, moment.time_us + operation.timeout_us)
+        return LockTimeoutSet()
+
+    def _release_timed(self, moment: Moment, operation: ReleaseTimed) -> Result:
+        claim = self._timed_grant(moment.session, operation.name, operation.token)
+        if claim is None:
+            return NOT_HELD
+        self._granter.drop(claim, "released")
+        self._granter.advance_all(moment, (claim.name,))
+        return RELEASED
+
+    def _timed_grant(self, session: SessionId, name: str, token: int) -> Claim | None:
+        """Return the exclusive grant with this token, if it has a timeout or is the session's."""
+        claim = next(iter(self.index.holders.get(name, {}).values()), None)
+        if claim is None or claim.shared or claim.token != token:
+            return None
+        return claim if claim.session == session or name in self.index.timeouts.until else None
+
+    def _expire(self, moment: Moment, operation: ExpireLock) -> Result:
+        if self.index.timeouts.open(operation.name, operation.deadline_us, moment.time_us):
+            (claim,) = self.index.holders[operation.name].values()
+            self._granter.drop(claim, "expired")
+            self._granter.advance_all(moment, (claim.name,))
+        return RELEASED
+
     # Upgrade and downgrade
 
     def _upgrade(self, moment: Moment, operation: Upgrade) -> Result:
         claim = self._held(moment.session, operation.name, operation.grant)
-        return NOT_HELD if claim is None else self._convert(moment, claim, operation.wait)
+        return NOT_HELD if claim is None else self._convert(moment, claim, operation)
 
-    def _convert(self, moment: Moment, claim: Claim, wait: bool) -> Result:
+    def _convert(self, moment: Moment, claim: Claim, operation: Acquire | Upgrade) -> Result:
         """Make a grant exclusive. While the upgrade waits, the shared grant stays held."""
         name, number = claim.name, moment.number
         if not claim.shared:
@@ -550,13 +620,14 @@ class LockTable:
             self._granter.make_exclusive(moment, claim, number)
             # A shared AcquireAll now waits for this owner, which can close a cycle.
             done = Converted(claim.number, number, shared=False, upgrade=number)
-            return self.resolver.resolve(moment, owner_id(claim), number) or done
-        if not wait:
+            return self.resolver.resolve(moment, claim, number) or done
+        if not operation.wait:
             return WOULD_BLOCK
         self.index.ensure_owner(claim)
         self.index.put(converted(claim, shared=True, token=claim.token, upgrade=number))
+        self.index.nest(claim, operation.enclosing)
         self.events.record("waiting", claim)
-        return self.resolver.resolve(moment, owner_id(claim), number) or Queued(number)
+        return self.resolver.resolve(moment, claim, number) or Queued(number)
 
     def _downgrade(self, moment: Moment, operation: Downgrade) -> Result:
         claim = self._held(moment.session, operation.name, operation.grant)
@@ -570,6 +641,7 @@ class LockTable:
         """Make a grant shared and cancel any pending upgrade."""
         shared = converted(claim, shared=True, token=token)
         self.index.put(shared)
+        self.index.timeouts.until.pop(claim.name, None)
         self.events.record(kind, shared)
         self._granter.advance_all(moment, (claim.name,))
 

@@ -19,7 +19,7 @@ LABELS = {
         Acquire Granted Queued Release Released - Inspect ListLocks LockStates Graph GraphEdges
         OpenLock BeginTransaction Begun AcquireAll GrantedAll - Commit Abort Ended Upgrade
         Downgrade Converted - Withdraw ForceRelease ForceReleased - Watch LockEvents
-        SetDetection BreakDeadlock
+        SetDetection BreakDeadlock SetLockTimeout LockTimeoutSet ReleaseTimed ExpireLock
     """,
     "coordination": """
         Waiting - - Leave Left TakePermit Permitted GivePermits Given InspectSemaphore

@@ -118,6 +118,7 @@ FIELDS = {
     "owner": recent_or_none, "first": recent_or_none, "wait": recent_or_none,
     "token": recent_or_none, "session": one_of(*range(8)), "revision": one_of(0, 1_000),
     "ttl_us": one_of(0, SECOND, 60 * SECOND), "lock_delay_us": one_of(0),
+    "enclosing": lambda world: world.random.choice([(), (recent(world),)]),
     "permits": lambda world: world.random.choice([None, (recent(world),)]),
     "settings": any_queue_settings, "paused": one_of(None, None, False, True),
     "before": lambda world: world.random.choice([None, any_queue_settings(world)]),

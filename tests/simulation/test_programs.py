@@ -9,14 +9,14 @@ import pytest
 
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
-from coterie.bench.verification.simulation.workloads import locks, pool, queues
+from coterie.bench.verification.simulation.workloads import lasting_locks, locks, pool, queues
 
 pytestmark = pytest.mark.slow
 
 
-def paths_of(workload, is_wanted, runs, groups=2):
-    """Run only one workload, with no fault but frozen clients."""
-    options, paths = Options(seconds=6.0, groups=groups, faults="pause_client"), set()
+def paths_of(workload, is_wanted, runs, groups=2, faults="pause_client"):
+    """Run only one workload, by default with no fault but frozen clients."""
+    options, paths = Options(seconds=6.0, groups=groups, faults=faults), set()
     seeds = (seed for seed in itertools.count(1) if is_wanted(Scenario(seed, options)))
     for seed in itertools.islice(seeds, runs):
         simulation = Simulation(seed, options)
@@ -49,4 +49,12 @@ def test_a_job_gets_its_whole_time_limit(monkeypatch):
 
 def test_a_victim_keeps_the_locks_of_its_blocks():
     paths = paths_of(locks.start, lambda one: one.drawn.detection, runs=40, groups=1)
-    assert "deadlock_in_block" in paths
+    assert {"deadlock_in_block", "deadlock_through_nesting"} <= paths
+
+
+def test_a_lock_outlasts_the_session_that_took_it():
+    def is_wanted(scenario):
+        return scenario.stream("lasting locks").random() < lasting_locks.SHARE
+
+    paths = paths_of(lasting_locks.start, is_wanted, runs=30, groups=1, faults="")
+    assert {"grant_confirmed", "timed_lock_outlasted"} <= paths

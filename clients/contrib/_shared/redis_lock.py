@@ -16,12 +16,24 @@ from typing import Any, Self
 from redis import exceptions as redis
 
 from ....bus.signals import reraise_if_from_signal
-from ...errors import NO_RESPONSE_ERRORS, CoterieError, LockLost, Timeout
+from ....protocols.lock.messages import (
+    TIMEOUT_MAX_US,
+    Inspect,
+    LockStates,
+    LockTimeoutSet,
+    Released,
+    ReleaseTimed,
+    SetLockTimeout,
+)
+from ....protocols.plugin import Message
+from ...core.records import Call
+from ...errors import CoterieError, LockLost, Timeout, expect
 from ...locks.lock import Lock
 from ...runtime.clock import now
 from ...runtime.interrupts import guarded
+from ...runtime.sync_api import blocking
 from ...sync import Client
-from .lock_expiry import LockExpiry
+from .migration.lock_expiry import LockExpiry
 
 
 class NotAcquired(Timeout, redis.LockError):
@@ -76,58 +88,70 @@ class _Hold:
 class _TimedHold(_Hold):
     """One acquisition that ends by release or at its deadline, whatever happens to its session.
 
-    It keeps the coterie lock too, so that waiters queue there and `coterie locks ls` shows it.
+    The cluster keeps the timeout in the lock. Only the token names the grant from then on.
     """
 
-    def __init__(self, lock: Lock, expiry: LockExpiry, deadline: float) -> None:
+    def __init__(self, lock: Lock, guard: Callable[..., Any]) -> None:
         super().__init__(lock)
-        self._expiry = expiry
-        self._deadline = deadline
-        self._changed = threading.Condition()
-        threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
+        self._channel = lock._impl._channel
+        self._guard = guard
+        self._deadline = math.inf
+        """The cluster's deadline is no earlier."""
+        self._extending = threading.Lock()
 
-    def _expire(self) -> None:
-        with self._changed:
-            while not self.released and (left := self._deadline - now()) > 0:
-                self._changed.wait(min(left, threading.TIMEOUT_MAX))
-            if not self.released:
-                with suppress(CoterieError):
-                    self._leave_queue()
-
-    def _leave_queue(self) -> None:
-        with suppress(LockLost, RuntimeError):  # Its session has ended, or it has expired.
-            self.lock.release()
+    def start(self, timeout: float) -> None:
+        self.extend(timeout, replace=True)
+        self.lock._impl._drop(self.lock._impl._current())
 
     def _expired(self) -> Lost:
-        return Lost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
+        return Lost(
+            f"lock {self.lock.name!r} expired, or was released by force; "
+            "raise its timeout or omit it"
+        )
 
     def ensure_held(self) -> None:
-        if now() >= self._deadline or not self._expiry.is_of(self.token):
-            raise self._expired()
+        if now() < self._deadline:
+            states = self._guard(self._request, Inspect(self.lock.name), LockStates)
+            if any(state.token == self.token for state in states.locks):
+                return
+        raise self._expired()
 
     def extend(self, seconds: float, replace: bool) -> None:
-        with self._changed:
-            began = now()
-            deadline = (began if replace else self._deadline) + seconds
-            if began >= self._deadline or not self._expiry.extend(self.token, deadline - began):
+        with self._extending:
+            if (began := now()) >= self._deadline:
                 raise self._expired()
+            left_s = seconds if replace else self._deadline - began + seconds
+            left_us = math.ceil(max(0, min(left_s * 1e6, TIMEOUT_MAX_US)))
+            deadline = began + left_us / 1e6
+            self._deadline = min(self._deadline, deadline)  # A failed call may have its effect.
+            operation = SetLockTimeout(self.lock.name, self.token, left_us)
+            self._guard(self._request, operation, LockTimeoutSet)
             self._deadline = deadline
-            self._changed.notify()
 
     def release(self) -> None:
-        with self._changed:
-            self._changed.notify()
-            try:
-                is_in_time = now() < self._deadline
-                if not (self._expiry.end(self.token) and is_in_time):
-                    raise self._expired()
-            finally:
-                self._leave_queue()
+        """It has no guard: in an outage, the client must get the release in order to retry it."""
+        is_in_time = now() < self._deadline
+        self._request(ReleaseTimed(self.lock.name, self.token), Released)
+        if not is_in_time:
+            raise self._expired()
 
     def abandon(self) -> None:
-        self.released = True
-        with suppress(CoterieError):
-            self.release()
+        super().abandon()
+        self._channel.submit_soon(Call("lock", ReleaseTimed(self.lock.name, self.token)))
+
+    async def _call(self, operation: Message, kind: type[Message]) -> Any:
+        call = Call("lock", operation)
+        try:
+            return expect(await self._channel.request(call), kind)
+        except LockLost as error:
+            raise self._expired() from error
+        except BaseException:
+            if kind is LockTimeoutSet:  # A retry could undo a later extension.
+                self._channel.cancel(call)
+            raise
+
+    _impl = property(lambda self: self)  # for `blocking`
+    _request = blocking(_call)
 
 
 class RedisStyleLock:
@@ -189,6 +213,7 @@ class RedisStyleLock:
         lock = self._client.lock(self.name)
         lock._impl._fails_in_outage = True
         deadline = now() + ((math.inf if wait is None else wait) if blocking else 0)
+        hold: _Hold | None = None
         try:
             # Without a deadline first, so that a failover does not make a free lock look taken.
             if not self._guard(lock.acquire, False):
@@ -196,28 +221,24 @@ class RedisStyleLock:
                     return False
                 if not self._guard(lock.acquire, True, -1 if left_s == math.inf else left_s):
                     return False
-            if (hold := self._begin_hold(lock, deadline)) is None:
+            if not self._expiry.wait(deadline):
                 lock.release()
                 return False
+            if self.timeout:
+                hold = _TimedHold(lock, self._guard)
+                hold.start(self.timeout)
+            else:
+                hold = _Hold(lock)
+                hold.ensure_held()  # Its session may have ended during that wait.
             self._local.hold = hold
-        except BaseException as error:
-            if lock._is_owned():  # It failed or was interrupted after the grant.
-                with suppress(CoterieError):
-                    if self.timeout and not isinstance(error, NO_RESPONSE_ERRORS):
-                        self._expiry.end(lock.token)
+        except BaseException:
+            if hold is not None:
+                hold.abandon()
+            elif lock._is_owned():  # It failed or was interrupted after the grant.
                 with suppress(CoterieError):
                     lock.release()
             raise
         return True
-
-    def _begin_hold(self, lock: Lock, deadline: float) -> _Hold | None:
-        """None if an earlier holder's timeout has not passed by the `deadline`."""
-        began = self._expiry.take(lock.token, self.timeout, deadline)
-        if began is None:
-            return None
-        with _redis_errors():
-            lock.ensure_held()  # Otherwise another caller may have found the key empty too.
-        return _TimedHold(lock, self._expiry, began + self.timeout) if self.timeout else _Hold(lock)
 
     @guarded(recover=lambda self: self._local.hold.abandon())
     def release(self) -> None:

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from ....protocols.errors import Code
-from ....protocols.lock.messages import Abort, BeginTransaction
+from ....protocols.lock.messages import Abort, BeginTransaction, ReleaseTimed
 from ....protocols.plugin import Cancel, Failure, Message
 from ....protocols.session.messages import EndSession
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
@@ -42,6 +42,10 @@ SPAN_MAX = 16_384
 """A wait that is this many sequence numbers old is parked (see `park_old_waits`)."""
 
 SESSION_ENDED = Failure(Code.SESSION_EXPIRED, "the session has ended")
+
+
+def release_pending(cause: str) -> Indeterminate:
+    return Indeterminate(f"the release is still being retried: {cause}")
 
 
 class ControlCalls:
@@ -392,6 +396,10 @@ class ControlCalls:
     def _fail_or_resubmit(self, call: Call) -> None:
         if call.principal and call.waits and type(call.operation) in (Abort, EndSession):
             call.session = None  # the principal's session outlives ours, and a repeat is harmless
+            self.resubmit(call)
+        elif type(call.operation) is ReleaseTimed:
+            if call.copies > 0:  # The repeat could not tell its own release from an expiry.
+                self._completions.complete(call, release_pending("the session ended"))
             self.resubmit(call)
         elif call.target is not None or call.completed:
             self.finish(call, None)

@@ -19,7 +19,7 @@ from ..sending.outbox import Outbox
 from ..sending.pauses import Pauses
 from ..sending.refusals import is_premature, unanswered_copy
 from ..sending.window import awaits_other_copy, held_too_long
-from .calls import CONTROL_PLUGINS, ControlCalls
+from .calls import CONTROL_PLUGINS, ControlCalls, release_pending
 
 SMALL_PLUGINS = ("session", *CONTROL_PLUGINS)
 """A copy of their calls costs no more than a probe would."""
@@ -59,7 +59,7 @@ class ControlRetries:
         if busy and call.copies <= 0 and (late or lacks_memory):
             is_release = type(call.operation) in RELEASING
             if is_release and not (lacks_memory and creates_permits(call.operation)):
-                self._complete(call, _release_pending(failure.text or failure.code.name))
+                self._complete(call, release_pending(failure.text or failure.code.name))
             elif type(call.operation) in ACQUIRING:
                 self._complete(call, failure)
                 self._calls.cancel(call, now)  # a network duplicate may still be applied
@@ -127,7 +127,7 @@ class ControlRetries:
             else:
                 text = nodes.ignored(call, f"leader ({nodes.leader})", now)
             if type(call.operation) in RELEASING:
-                self._complete(call, _release_pending(text))
+                self._complete(call, release_pending(text))
             elif call.state == UNSENT and last_contact_at > limit and self._calls.session:
                 self._complete(call, held_too_long(now - call.submitted_at))
                 self._calls.cancel(call, now)
@@ -138,7 +138,3 @@ class ControlRetries:
                 self._calls.finish(call, Unavailable(text))
             else:
                 self._complete(call, Indeterminate(f"the request may have been applied: {text}"))
-
-
-def _release_pending(cause: str) -> Indeterminate:
-    return Indeterminate(f"the release is still being retried: {cause}")

@@ -9,13 +9,19 @@ from typing import Any
 import pytest
 
 from coterie.clients.core.core import Call
-from coterie.clients.errors import Deadlock, Timeout
+from coterie.clients.errors import Deadlock, Indeterminate, Timeout
 from coterie.clients.locks import transaction
 from coterie.clients.locks.condition import AsyncCondition
 from coterie.clients.locks.lock import AsyncLock
 from coterie.clients.runtime.clock import now
 from coterie.protocols.coordination.messages import NotifyCondition
-from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
+from coterie.protocols.lock.messages import (
+    Abort,
+    Acquire,
+    BeginTransaction,
+    ReleaseTimed,
+    SetLockTimeout,
+)
 
 from support.client_harness import ENDPOINTS, Cluster, CoreClient, FakeDriver
 
@@ -144,3 +150,21 @@ def test_a_known_victim_gets_deadlock_though_its_next_request_times_out() -> Non
             await next_one
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize("outage_s", [7.0, 30.0])
+def test_the_release_of_a_lock_with_a_timeout_outlasts_an_outage(outage_s: float) -> None:
+    """The longer outage also ends the session."""
+    cluster = Cluster()
+    client, leader = CoreClient(cluster), cluster.leader
+    token = client.acquire("a").result.token
+    requester(client)(SetLockTimeout("a", token, 600_000_000))
+    cluster.elect(None)
+    release = Call("lock", ReleaseTimed("a", token))
+    client.core.submit(release, client.now)
+    client.exchange()
+    client.pass_time(outage_s)
+    assert isinstance(release.result, Indeterminate) and cluster.locks() == {"a": 1}
+    cluster.elect(leader)
+    client.pass_time(3.0)
+    assert cluster.locks() == {}

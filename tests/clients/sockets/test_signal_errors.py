@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.bus.signals import is_from_signal
-from coterie.clients.contrib._shared.lock_expiry import LockExpiry
+from coterie.clients.contrib._shared.migration.lock_expiry import LockExpiry
 from coterie.clients.contrib._shared.redis_lock import RedisStyleLock
 from coterie.clients.contrib.celery.broker.delivery import Wakeup
 from coterie.clients.runtime import direct

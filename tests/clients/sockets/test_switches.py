@@ -16,7 +16,7 @@ import pytest
 
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
-from coterie.clients.contrib._shared.lock_expiry import LockExpiry
+from coterie.clients.contrib._shared.migration.lock_expiry import LockExpiry
 from coterie.clients.contrib._shared.redis_lock import RedisStyleLock
 from coterie.clients.core.records import Call
 from coterie.clients.core.sending.outbox import UNRESERVED

@@ -963,3 +963,82 @@ def test_a_sweep_that_finds_a_deadlock_is_repeated_soon() -> None:
     assert sweep() == pytest.approx(0.5) and env.victims() == [two, three]
     env.port.clock += 0.5
     assert sweep() == pytest.approx(5)
+
+
+# Enclosing owners
+
+
+NESTED_WAITS: dict[str, Callable[[Harness, int, str], Any]] = {
+    "block": lambda env, outer, name: Acquire(name, enclosing=(outer,)),
+    "transaction": lambda env, outer, name: Acquire(
+        name, owner=env.request(outer, BeginTransaction()).transaction, enclosing=(outer,)
+    ),
+    "all": lambda env, outer, name: AcquireAll(("free", name), enclosing=(outer,)),
+    "upgrade": lambda env, outer, name: Upgrade(
+        name, env.request(outer, Acquire(name, shared=True)).grant, enclosing=(outer,)
+    ),
+}
+
+
+def hold_shared(env: Harness, name: str, in_transaction: bool) -> int:
+    """Return a new owner that holds the lock."""
+    owner = env.begin()
+    if in_transaction:
+        env.lock(owner, name, shared=True)
+        return owner
+    grant: int = env.request(owner, Acquire(name, shared=True)).grant
+    env.session_of[grant] = env.session_of[owner]
+    return grant
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("kind", NESTED_WAITS)
+def test_a_cycle_passes_through_an_enclosing_owner(
+    env: Harness, kind: str, in_transaction: bool
+) -> None:
+    first, second = (hold_shared(env, name, in_transaction) for name in "ab")
+    assert type(env.request(first, Acquire("b", enclosing=(first,)))) is Queued
+    env.request(second, NESTED_WAITS[kind](env, second, "a"))
+    env.settle()
+    index = env.table.index
+    assert env.table.resolver.deadlocks == 1
+    assert (list(index.waits), index.upgrading, list(index.nested)) == (["b"], {}, [first])
+    assert (env.has(first), env.has(second)) == ({"a": True}, {"b": True})
+
+
+def test_a_wait_for_the_lock_of_its_enclosing_owner_fails(env: Harness) -> None:
+    outer = hold_shared(env, "a", in_transaction=True)
+    env.request(outer, Acquire("a", enclosing=(outer,)))
+    env.settle()
+    assert not env.table.index.waits and env.has(outer) == {"a": True}
+
+
+def test_an_enclosing_owner_waits_only_until_the_grant(env: Harness) -> None:
+    first, second = (hold_shared(env, name, in_transaction=True) for name in "ab")
+    other = hold_shared(env, "c", in_transaction=True)
+    env.request(first, Acquire("c", enclosing=(first, second)))
+    assert list(env.table.index.nested) == [first], "the second is of another session"
+    env.request(other, Commit(other))
+    assert not env.table.index.nestings and not env.table.index.nested
+
+
+def test_a_snapshot_keeps_the_enclosing_owners(env: Harness) -> None:
+    first, second = (hold_shared(env, name, in_transaction=False) for name in "ab")
+    env.request(first, Acquire("b", enclosing=(first,)))
+    chunks = list(env.table.snapshot())
+    env.group.reset_locks()
+    restore(env.table, chunks)
+    env.request(second, Acquire("a", enclosing=(second,)))
+    env.settle()
+    assert env.table.resolver.deadlocks == 1
+
+
+def test_too_many_enclosing_owners_are_refused() -> None:
+    port, many = DirectPort(ControlGroup(), LockPlugin()), tuple(range(1, 10))
+    operations = [
+        Acquire("a", enclosing=many),
+        AcquireAll(("a",), enclosing=many),
+        Upgrade("a", 1, enclosing=many),
+    ]
+    port.request(operations, session=port.group.open(7))
+    assert list(map(code, port.responded())) == [Code.MALFORMED] * 3

@@ -491,3 +491,57 @@ def test_a_wait_from_a_dead_node_blocks_no_reader(group: ProxyGroup) -> None:
     dave = group.open(78)
     assert isinstance(group.request(dave, Acquire("a", shared=True)), Granted)
     assert holders(group, "a") == [group.owned[ALICE], carol, dave]
+
+
+# Unconfirmed grants
+
+
+def grant_after_a_wait(group: ProxyGroup, acquire: Acquire, *gateways: int) -> None:
+    held = group.act(SECOND, ALICE, Acquire("a"))
+    for gateway in gateways:
+        group.act(gateway, BOB, acquire, sequence=70)
+    group.act(SECOND, ALICE, Release("a", held.grant))
+    assert holders(group, "a") == [group.owned[BOB]]
+
+
+def crash(group: ProxyGroup, gateway: int) -> None:
+    group.one("session", EndSession(group.gateways[gateway], lost=True), client=gateway)
+
+
+@pytest.mark.parametrize("confirmed_by", [None, FIRST, SECOND])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_grant_after_a_wait_ends_with_its_gateway_until_it_is_confirmed(
+    group: ProxyGroup, in_transaction: bool, confirmed_by: int | None
+) -> None:
+    acquire = Acquire("a", owner=begun(group, BOB)) if in_transaction else ONCE
+    grant_after_a_wait(group, acquire, FIRST)
+    group.act(SECOND, ALICE, Acquire("a"))
+    chunks = list(group.locks.snapshot())
+    group.reset_locks()
+    restore(group.locks, chunks)
+    if confirmed_by:
+        group.act(confirmed_by, BOB, acquire)
+    crash(group, FIRST)
+    assert holders(group, "a") == [group.owned[BOB if confirmed_by else ALICE]]
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_an_unconfirmed_grant_ends_with_its_last_requester(
+    group: ProxyGroup, gives_up: bool
+) -> None:
+    grant_after_a_wait(group, ONCE, FIRST, SECOND)
+    crash(group, FIRST)
+    assert holders(group, "a") == [group.owned[BOB]]
+    if gives_up:
+        group.act(SECOND, BOB, Cancel(70))
+    else:
+        crash(group, SECOND)
+    assert not holders(group, "a")
+
+
+def test_at_version_10_a_grant_needs_no_confirmation(group: ProxyGroup) -> None:
+    """The gateways of 0.9 send none."""
+    group.replica.moment.cluster_version = 10
+    grant_after_a_wait(group, ONCE, FIRST)
+    crash(group, FIRST)
+    assert holders(group, "a") == [group.owned[BOB]]

@@ -101,12 +101,18 @@ def any_lock_operation(world: Twins) -> Any:
     name, shared, wait = pick.choice("abcde"), pick.random() < 0.5, pick.random() < 0.85
     owner, delay_us = pick.choice([0, 0, number()]), pick.choice([0, 0, 0, 1_000_000])
     names = tuple(pick.sample("abcde", pick.randint(1, 4)))
+    enclosing = tuple(number() for _ in range(pick.choice([0, 0, 1, 3])))
+    tokens = [claim.token for claim in world.locks.index.holders.get(name, {}).values()]
+    token = tokens[0] if tokens else number()
+    once = pick.random() < 0.15
     kinds = {
-        locks.Acquire(name, shared, wait, owner, delay_us, pick.random() < 0.15): 35,
-        locks.AcquireAll(names, shared, wait, owner, delay_us): 12,
+        locks.Acquire(name, shared, wait, owner, delay_us, once, b"", enclosing): 35,
+        locks.AcquireAll(names, shared, wait, owner, delay_us, enclosing): 12,
+        locks.SetLockTimeout(name, token, pick.choice([1, 3]) * 1_000_000): 8,
+        locks.ReleaseTimed(name, token): 2,
         locks.Release(name, number()): 10,
         locks.Withdraw(number()): 5,
-        locks.Upgrade(name, number(), wait): 5,
+        locks.Upgrade(name, number(), wait, enclosing): 5,
         locks.Downgrade(name, number()): 3,
         locks.BeginTransaction(pick.choice([0, number()])): 5,
         locks.Commit(number()): 3,
@@ -118,8 +124,9 @@ def any_lock_operation(world: Twins) -> Any:
 
 def open_locks(world: Twins) -> None:
     world.time_us += world.random.randint(0, 2_000_000)
-    for opening in world.locks.deferrals.due(world.time_us, 4):
-        world.one("lock", opening)
+    for deadlines in (world.locks.deferrals, world.locks.index.timeouts):
+        for command in deadlines.due(world.time_us, 4):
+            world.one("lock", command)
 
 
 def any_coordination(world: Twins) -> Any:

@@ -49,6 +49,8 @@ class LockChecker(Checker):
         self._last: dict[str, tuple[int, bool]] = {}
         self._holders: dict[tuple[str, int], list[str]] = {}
         self._permits: list[Hold] = []
+        self.enclosing: set[int] = set()
+        """The owners that have had another nested in them."""
 
     def granted(self, hold: Hold) -> None:
         """A client starts or resumes relying on a lock."""
@@ -107,14 +109,16 @@ class LockChecker(Checker):
         if self._last.get(hold.name, (0, False))[0] == hold.token:
             self._last[hold.name] = (hold.token, False)
 
-    def victim(self, owner: int, edges: list[tuple[int, int, str]]) -> None:
-        """Check that a deadlock victim is the youngest transaction of a closed cycle."""
+    def victim(self, owner: int, edges: list[tuple[int, int, str]]) -> bool:
+        """Check that a deadlock victim is the youngest waiter of a closed cycle. Return whether
+        the cycle passes through an enclosing owner."""
         follows = zip(edges, [*edges[1:], *edges[:1]], strict=True)
-        closed = all(edge[1] == following[0] for edge, following in follows)
-        if not edges or not closed:
+        enclosing = {edge[1] for edge, following in follows if edge[1] != following[0]}
+        if not edges or not enclosing <= self.enclosing:
             raise Violation(f"{owner} was aborted for {edges}, which is no cycle")
         if owner != max(waiter for waiter, _, _ in edges):
             raise Violation(f"{owner} was aborted, and is not the youngest of {edges}")
+        return bool(enclosing)
 
     def lost(self, client: str, session: int, left_s: float) -> None:
         """A session was lost with `left_s` remaining by its client's clock."""

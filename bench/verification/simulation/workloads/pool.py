@@ -20,6 +20,7 @@ from . import (
     deletions,
     events,
     idle_reader,
+    lasting_locks,
     lock_requests,
     locks,
     memoize,
@@ -46,6 +47,7 @@ WORKLOADS: tuple[Workload, ...] = (
     events.start,
     lock_requests.start,
     counts.start,
+    lasting_locks.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 

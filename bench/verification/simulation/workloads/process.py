@@ -23,10 +23,12 @@ from .....clients.errors import (
     result_of,
 )
 from .....protocols.limits.catalog import MEMORY
-from .....protocols.plugin import Message
+from .....protocols.plugin import CONTROL, Message
+from .....protocols.versions import CLUSTER_VERSION
 from ..checkers.suite import Checkers
 from ..cluster import Cluster
 from ..host import SimulatedHost
+from ..node import engines_of
 from ..violation import Violation
 
 T = TypeVar("T")
@@ -46,6 +48,7 @@ class Process:
         self.scenario = cluster.scenario
         self.scheduler = cluster.scheduler
         self.checkers = checkers
+        self._nodes = cluster.nodes
         self.reach = checkers.reached.add
         deployment = self.scenario.deployment
         ttl_s, timeout_s = source.choice((1.0, 1.0, 2.0, 3.0)), source.choice((0.5, 2.0, 5.0))
@@ -79,6 +82,12 @@ class Process:
     @property
     def finishing(self) -> bool:
         return self._finish.is_set()
+
+    @property
+    def may_use_new_features(self) -> bool:
+        """Whether the upgrade, if there is one, has finished in group 0."""
+        replicas = [engine.replicas.get(CONTROL) for engine in engines_of(self._nodes)]
+        return any(r and r.versions and r.moment.supports(CLUSTER_VERSION) for r in replicas)
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share

@@ -19,7 +19,11 @@ NAMES = ("x", "y", "z")
 
 def start(process: Process) -> None:
     for _ in range(2 if process.scenario.drawn.detection else 0):
-        process.repeat(lambda: process.client.run(partial(_transact, process), attempts=3))
+        process.repeat(lambda: run(process))
+
+
+async def run(process: Process) -> None:
+    await process.client.run(partial(_transact, process), attempts=3)
 
 
 def draw_timeout(process: Process) -> float | None:
@@ -48,8 +52,9 @@ async def _transact(process: Process, transaction: AsyncTransaction) -> None:
                 await process.rest()
     except Deadlock as error:
         process.reach("deadlock_victim")
-        if error.cycle or not gave_up:  # The cycle may have gone to the wait that was given up.
-            checker.victim(transaction.id, error.cycle)
+        # The cycle may have gone to the wait that was given up.
+        if (error.cycle or not gave_up) and checker.victim(transaction.id, error.cycle):
+            process.reach("deadlock_through_nesting")
         raise
     finally:
         for hold in holds.values():

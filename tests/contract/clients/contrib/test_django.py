@@ -1,11 +1,15 @@
 """The Django cache backend. tests/examples/test_shop.py runs it under gunicorn."""
 
 import asyncio
+import json
 import re
 import time
+import urllib.parse
+import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 from click.testing import CliRunner
@@ -84,6 +88,35 @@ def test_incr_is_atomic_and_creates_nothing(cache):
     assert cache.add("n", 0)
     assert sorted(asyncio.run(count())) == list(range(1, 21))
     assert (cache.incr("n", 0.5), cache.decr("n")) == (20.5, 19.5)
+
+
+LONG_KEY = "page:как-выбрать-ноутбук-для-работы-и-дома:price"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("key", "start", "delta"),
+    [("n", 0, 0.5), ("n", 0, Decimal("0.1")), ("n", 2**63 - 9, 1), (LONG_KEY, 0, 1)],
+    ids=["float", "decimal", "overflow", "long key"],
+)
+def test_incr_loses_no_addition(cache, key, start, delta):
+    if start:
+        cache.set(key, start)
+    with ThreadPoolExecutor(4) as pool:
+        sums = pool.map(lambda _: cache.incr(key, delta, ignore_key_check=True), range(40))
+        assert sorted(sums) == [start + n * delta for n in range(1, 41)]
+    assert cache.get(key) == start + 40 * delta and cache.keys("*") == [key]
+
+
+def test_incr_adds_to_a_large_value_or_raises(backend):
+    cache, large = backend(MAX_BYTES=20_000_000), 1 << 9_000_000
+    cache.set("n", large, 10_000)
+    is_right = cache.incr("n") == cache.get("n") == large + 1
+    assert is_right and cache.ttl("n") > 9_000
+    cache.set("n", 1)
+    with pytest.raises(coterie.TooLarge):
+        cache.incr("n", 1 << 200_000_000)
+    assert cache.get("n") == 1
 
 
 def test_threads_share_a_client_and_exclude_each_other(backend):
@@ -189,9 +222,11 @@ def test_patterns_go_through_every_page(cache):
 def test_patterns_find_hashed_keys(cache):
     keys = ["é'\\a", "a\nb", "é" * 200 + "a", "x" * 999 + "a", "x" * 999 + "b"]
     cache.set_many({key: key for key in keys})
-    cache.set("x" * 999 + "counter", 1)
-    assert sorted(cache.keys("*")) == sorted(keys) and cache.keys("é'*") == keys[:1]
+    counters = ["x" * 999 + "counter", LONG_KEY]
+    cache.set_many(dict.fromkeys(counters, 1))
+    assert sorted(cache.keys("*")) == sorted(keys + counters) and cache.keys("é'*") == keys[:1]
     assert cache.delete_pattern("*a") == 3 and cache.delete_pattern("xx*") == 2
+    assert cache.delete_pattern("page:*:price") == 1 and LONG_KEY not in cache
 
 
 def test_patterns_pass_through_the_key_function(backend):
@@ -293,7 +328,7 @@ with cache.lock("released", timeout=600):
         long = cache.lock("long", thread_local=False)
         with ThreadPoolExecutor() as pool:
             waiter = pool.submit(long.acquire, blocking_timeout=30)
-            until(cache.client.lock(long.name).locked, "the waiter")
+            until(lambda: cache.client.locks(long.name)[0].waiters, "the waiter")
             assert release_command(cluster, long.name).exit_code == 0
             assert waiter.result() and long.owned()
 
@@ -303,23 +338,42 @@ def release_command(cluster, name):
     return CliRunner().invoke(cli, ["locks", "release", name], env=env)
 
 
-def test_the_release_command_frees_a_lock_with_a_timeout(secure, backend):
-    cache = backend()
-    old, new = cache.lock("l", timeout=600), cache.lock("l", timeout=600)
-    assert old.acquire()
-    assert release_command(secure, old.name).exit_code == 0
-    assert new.acquire(blocking=False) and not old.owned()
-    new.release()
-    assert release_command(secure, old.name).exit_code == 1
+def release_over_http(cluster, name):
+    url = f"{cluster.http[0]}/api/lock/release?name={urllib.parse.quote(name, safe='')}"
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(urllib.request.Request(url, method="POST")) as response:
+        return json.load(response)["count"] == 1
+
+
+@pytest.mark.parametrize("way", ["command", "client", "dashboard"])
+def test_every_forced_release_frees_a_lock_with_a_timeout(cluster, name, way):
+    cache = CoterieCache(cluster.endpoints, {"OPTIONS": {"NAME": name, "TIMEOUT": 30}})
+    release = {
+        "command": lambda name: release_command(cluster, name).exit_code == 0,
+        "client": cache.client.force_release,
+        "dashboard": lambda name: release_over_http(cluster, name),
+    }[way]
+    with cache.client:
+        old, new = cache.lock("l", timeout=600), cache.lock("l", timeout=600)
+        assert old.acquire() and release(old.name)
+        assert new.acquire(blocking=False) and not old.owned()
+        for late_call in (old.reacquire, old.release):
+            with pytest.raises(LockNotOwnedError, match="by force"):
+                late_call()
+        new.release()
+        assert not release(old.name)
 
 
 def test_a_lock_with_a_timeout_outlasts_its_session(backend):
-    cache = backend()
-    with cache.lock("l", timeout=600) as lock:
-        assert cache.client.force_release(lock.name)
+    cache = backend(SESSION_TTL=11)  # It has a client of its own.
+    lock = cache.lock("l", timeout=600)
+    with cache.client:
+        assert lock.acquire()
+    with cache.client:
         assert not cache.lock("l").acquire(blocking=False)
         assert lock.owned() and lock.extend(60)
-    assert not lock.locked()
+        lock.release()
+        assert not lock.locked()
 
 
 @pytest.mark.slow

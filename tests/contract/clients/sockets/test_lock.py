@@ -46,6 +46,30 @@ def test_with_raises_timeout_by_the_locks_own_bound(
         until(lambda: client.locks(name)[0].waiters == [], "the wait is withdrawn")
 
 
+def test_the_locks_timeout_is_the_default_of_its_waits(
+    client: coterie.Client, other: coterie.Client, name: str
+) -> None:
+    lock, reader = other.lock(name, timeout=0.02), other.lock(name, shared=True, timeout=0.02)
+    with client.lock(name, shared=True):
+        assert not lock.acquire() and not lock.acquire(blocking=False)
+        assert not other.condition(lock).acquire() and not threading.Condition(lock).acquire()
+        with reader, pytest.raises(coterie.Timeout, match=r"not upgraded in 0\.02 s"):
+            reader.upgrade()
+
+
+def test_a_calls_timeout_outranks_the_locks(cluster: coterie.LocalCluster, name: str) -> None:
+    async def run() -> None:
+        async with two(cluster) as (holder, client):
+            lock = client.lock(name, timeout=0)
+            async with holder.lock(name):
+                assert not await lock.acquire()
+                acquiring = asyncio.create_task(lock.acquire(timeout=DEADLINE_S))
+                await eventually(lambda: waiting(holder, name), "the waiter")
+            assert await acquiring
+
+    asyncio.run(run())
+
+
 def test_bad_names_and_delays_are_refused_here(client: coterie.Client) -> None:
     for bad in ("", ".", "..", "a\nb", "x" * 256):
         with pytest.raises(coterie.BadName):

@@ -110,6 +110,114 @@ def test_run_repeats_the_victim_with_its_first_id(
         client.run(lambda t: None, attempts=0)
 
 
+def transaction_in_block(by: coterie.Client, own: str, wanted: str, meet: Any) -> None:
+    with by.lock(own), by.transaction() as t:
+        meet()
+        t.lock(wanted, timeout=DEADLINE_S)
+
+
+def block_in_transaction(by: coterie.Client, own: str, wanted: str, meet: Any) -> None:
+    with by.transaction() as t:
+        t.lock(own)
+        meet()
+        with by.lock(wanted, timeout=DEADLINE_S):
+            pass
+
+
+def block_around_a_transactions_wait(by: coterie.Client, own: str, wanted: str, meet: Any) -> None:
+    with by.transaction() as t, by.lock(own):
+        meet()
+        t.lock_all([wanted], timeout=DEADLINE_S)
+
+
+def transaction_in_transaction(by: coterie.Client, own: str, wanted: str, meet: Any) -> None:
+    with by.transaction() as outer, by.transaction() as inner:
+        outer.lock(own)
+        meet()
+        inner.lock(wanted, timeout=DEADLINE_S)
+
+
+def upgrade_in_transaction(by: coterie.Client, own: str, wanted: str, meet: Any) -> None:
+    lock = by.lock(wanted, shared=True)
+    with by.transaction() as t, lock:
+        t.lock(own, shared=True)
+        meet()
+        lock.upgrade(DEADLINE_S)
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        transaction_in_block,
+        block_in_transaction,
+        block_around_a_transactions_wait,
+        transaction_in_transaction,
+        upgrade_in_transaction,
+    ],
+)
+def test_a_deadlock_of_nested_blocks_and_transactions_has_one_victim(
+    client: coterie.Client, other: coterie.Client, name: str, program: Any
+) -> None:
+    both = threading.Barrier(2)
+    reported: list[coterie.Deadlock] = []
+
+    def run(by: coterie.Client, own: str, wanted: str) -> None:
+        try:
+            program(by, own, wanted, lambda: both.wait(DEADLINE_S))
+        except coterie.Deadlock as deadlock:
+            reported.append(deadlock)
+
+    a, b = f"{name}/a", f"{name}/b"
+    side_by_side(lambda: run(client, a, b), lambda: run(other, b, a))
+    assert len(reported) == 1 and not hasattr(reported[0], "__notes__")
+    assert client.locks(name) == []
+
+
+def test_run_repeats_a_transaction_whose_block_was_the_victim(
+    cluster: coterie.LocalCluster, name: str
+) -> None:
+    attempts: list[str] = []
+
+    async def run() -> None:
+        both = asyncio.Barrier(2)
+
+        async def move(own: str, wanted: str) -> None:
+            async def body(t: coterie.AsyncTransaction) -> None:
+                attempts.append(own)
+                await t.lock(own)
+                if attempts.count(own) == 1:
+                    await both.wait()
+                async with client.lock(wanted, timeout=DEADLINE_S):
+                    pass
+
+            await client.run(body)
+
+        async with cluster.async_client() as client:
+            await asyncio.gather(move(f"{name}/a", f"{name}/b"), move(f"{name}/b", f"{name}/a"))
+
+    asyncio.run(run())
+    assert len(attempts) > 2
+
+
+def test_a_task_does_not_wait_with_the_transaction_that_started_it(
+    cluster: coterie.LocalCluster, name: str
+) -> None:
+    async def run() -> None:
+        async def take() -> None:
+            async with client.lock(name):
+                pass
+
+        async with cluster.async_client() as client:
+            async with client.transaction() as t:
+                await t.lock(name)
+                task = asyncio.create_task(take())
+                while not (task.done() or (await client.locks(name))[0].waiters):
+                    await asyncio.sleep(0)
+            await task
+
+    asyncio.run(run())
+
+
 def test_threads_that_nest_locks_are_in_the_graph(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:

@@ -66,6 +66,39 @@ def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
     assert not table.index.transactions, "no victim is remembered that nobody asks about"
 
 
+@pytest.mark.parametrize("version", [10, 11])
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_lock_that_was_awaited_stays_only_if_its_response_is_written(
+    is_written: bool, version: int
+) -> None:
+    cluster = Cluster()
+    cluster.replica.moment.cluster_version = version
+    client, holder = (
+        CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
+        CoreClient(cluster, 2),
+    )
+    driver: Any = FakeDriver(client)
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._driver = driver
+
+    async def run() -> None:
+        await proxy.open_session(ALICE, 30.0, "web")
+        held = holder.acquire("a")
+        acquisition = proxy.acquire(ALICE, "a", False, 0, b"id")
+        holder.release(held)
+        client.receive()
+        driver.turn()
+        await acquisition.granted(60.0)
+        if is_written:
+            acquisition.keep()
+        acquisition.leave()
+
+    asyncio.run(run())
+    client.core.close(client.now, 1.0)
+    client.exchange()
+    assert cluster.locks() == ({"a": 1} if is_written else {})
+
+
 @pytest.mark.parametrize("gone_after_s", [0.0, 3.0, 15.0])
 def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
     gone_after_s: float,

@@ -101,6 +101,21 @@ def test_an_outage_ends_a_wait_for_a_lock(single, fault):
 
 
 @pytest.mark.slow
+def test_a_lock_with_a_timeout_is_free_after_its_release_met_an_outage(single):
+    cache = django_cache(single)
+    until(lambda: works(cache.lock("l").locked), "the first call")
+    lock = cache.lock("l", timeout=600)
+    assert lock.acquire()
+    single.kill(0)
+    assert not works(lambda: cache.get("k"))
+    with pytest.raises(coterie.Indeterminate, match="still being retried"):
+        lock.release()
+    single.restart(0)
+    with single.client() as watcher:
+        assert watcher.lock(lock.name).acquire(timeout=30)
+
+
+@pytest.mark.slow
 def test_a_wait_for_a_lock_outlasts_a_failover(whole):
     cache = django_cache(whole, TIMEOUT=5)
     with ThreadPoolExecutor(1) as pool, whole.client() as watcher:
