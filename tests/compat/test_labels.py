@@ -54,6 +54,7 @@ LABELS = {
         - DeleteSettings DropSettings ListHolders VolatileRoom Evict
         SetMany DeleteMany WrittenMany
         Count Counted CheckCount
+        MarkUsed
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

@@ -96,6 +96,7 @@ PATHS = {
     "external_store": "the external store accepted a cache write",
     "eviction": "a home evicted a value",
     "eviction_for_room": "a durable cache below its `max_bytes` evicted, because a node was full",
+    "second_chance": "a home saw a read of a durable key that was near its eviction",
     "settings_refused": "a cache's settings were refused because a partition had its keys",
     "settings_repaired": "a cache with different settings in its partitions became durable",
     "settings_deleted": "a cache's settings were deleted in all partitions",
@@ -230,6 +231,8 @@ class NodePaths:
                 yield "eviction"
             if ROOMY_CACHE.name in home.machine.evictions:
                 yield "eviction_for_room"
+            if any(one.candidates and one.candidates.read for one in home.machine.tables.values()):
+                yield "second_chance"
             if home.invalidations.counts["lease_waits"]:
                 yield "lease_wait"
             if home.writes.counts["recalls"] and home.writes.counts["write_backs"]:

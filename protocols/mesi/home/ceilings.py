@@ -40,6 +40,10 @@ class Ceilings:
         self._due[cache] = None
         return True
 
+    def of(self, cache: str) -> int:
+        """The memory at which the cache evicts at present."""
+        return self._ceilings.get(cache, self._home.machine.share_of(cache))
+
     def propose(self) -> None:
         """Call it after the admitted writes have been proposed."""
         home = self._home

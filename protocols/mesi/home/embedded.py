@@ -35,6 +35,7 @@ class EmbeddedBackend(Backend):
         if ttl_us == 0:
             self._expiry.hold_fetch(fetch)
         else:
+            self._machine.on_read(*fetch.name)
             self._home.fill(fetch, row.version, row.value, ttl_us)
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:

@@ -204,6 +204,8 @@ class Home:
             row = self.machine.lookup((cache, key))
             if row is not None and 0 < row.deadline_us <= self.port.real_time_us(self.group):
                 return None  # It waits for `Expiry`.
+            if row is not None and self.machine.settings:
+                self.machine.on_read(cache, key)
         if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
             return None
         return ABSENT if row is None else Entry(row.version, row.value)
@@ -497,6 +499,12 @@ class Home:
             self.backend.volatile.on_changed(name)
         if name in self.directory.held:
             self.writes.invalidate(name)
+
+    def revoke(self, name: Name) -> None:
+        """Have all holders drop an unchanged line. Nothing waits for that."""
+        for holder in self.directory.held.get(name, ()):
+            if not holder.gone and name in holder.free:
+                self.invalidations.revoke(holder, name, self.port.now())
 
     def reply(self, request: Request, position: int, result: Result) -> None:
         if isinstance(result, KeyList | Sized):

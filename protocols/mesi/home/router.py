@@ -34,6 +34,7 @@ from ..state.table import Row, memory_needed
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
 from .ceilings import Ceilings
 from .embedded import QUERIES_S
+from .second_chances import SecondChances
 from .settings_participant import SettingsParticipant
 from .volatile import VolatileBackend
 
@@ -54,6 +55,7 @@ class Router(Backend):
         self._memory = memory
         self._quotas = quotas
         self._ceilings = Ceilings(home)
+        self._second_chances = SecondChances(home, self._ceilings)
         self._admitted: dict[tuple[int, int], tuple[str, int]] = {}
         self._admitted_keys: dict[IdempotencyKey | None, None] = {}
         self._held: dict[str, list[Write]] = {}
@@ -176,6 +178,8 @@ class Router(Backend):
         cache = write.name[0]
         more, replaced = self._growth(write.operation)
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
+        if share:
+            self._second_chances.on_write(cache, more + replaced)
         if more <= 0 or (table is not None and 0 < share < table.memory + more):
             return None  # It replaces or evicts as much as it adds.
         repeat = write.idempotency_key
@@ -223,6 +227,7 @@ class Router(Backend):
                 for write in self._held.pop(cache):
                     self.write(write)
         self.volatile.propose_writes()
+        self._second_chances.propose()
         self.durable.propose_writes()
         self._ceilings.propose()
 

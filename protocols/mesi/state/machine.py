@@ -54,6 +54,7 @@ from ..messages import (
     KeyList,
     ListHolders,
     ListKeys,
+    MarkUsed,
     Name,
     PrepareSettings,
     Processed,
@@ -183,6 +184,7 @@ class CacheMachine(StateMachine):
             DeleteMany: self._delete_many,
             Expire: self._expire,
             Evict: self._evict,
+            MarkUsed: self._mark_used,
             Resolve: self._resolve,
             Saved: self._saved,
             Configure: self._configure,
@@ -207,6 +209,11 @@ class CacheMachine(StateMachine):
         if row is not None and row.deadline_us and self._moment.is_overdue(row.deadline_us):
             return None
         return row
+
+    def on_read(self, cache: str, key: str) -> None:
+        """Note that the home has served a stored row. It changes no replicated state."""
+        if (candidates := self.tables[cache].candidates) is not None:
+            candidates.on_read(key)
 
     def _stored(self, name: Name) -> Row | None:
         table = self.tables.get(name[0])
@@ -355,6 +362,11 @@ class CacheMachine(StateMachine):
             assert list(table.deadlines) == timed and table.deadlines.count == len(timed)
             if timed:
                 firsts.append((timed[0][0], cache))
+            if (candidates := table.candidates) is not None:
+                oldest = [*candidates.sizes, *reversed(candidates.following)]
+                assert oldest == list(islice(table.rows, len(oldest)))
+                assert candidates.read.keys() <= candidates.sizes.keys()
+                assert candidates.memory == sum(candidates.sizes.values())
         assert total == self.bytes
         assert self.memory == sum(table.memory for table in self.tables.values())
         assert list(self.deadlines) == sorted(firsts)
@@ -517,6 +529,15 @@ class CacheMachine(StateMachine):
         count = len(table.rows)
         self.shrink(operation.cache, operation.memory)
         return Processed(count - len(table.rows))
+
+    def _mark_used(self, moment: Moment, operation: MarkUsed) -> Result:
+        table = self.tables.get(operation.cache)
+        if table is None:
+            return Processed(0)
+        stored = [key for key in operation.keys if key in table.rows]
+        for key in stored:
+            table.mark_used(key)
+        return Processed(len(stored))
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
         has_reserve = moment.supports(rules.RESERVES)
@@ -710,6 +731,8 @@ class CacheMachine(StateMachine):
             return None
         row = unpack(table.rows.pop(key))
         table.order.remove(key)
+        if table.candidates is not None:
+            table.candidates.remove(key)
         self._account(table, name, row, REMOVE)
         self._row_count -= 1
         if row.deadline_us:

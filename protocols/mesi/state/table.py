@@ -7,6 +7,7 @@ from collections import OrderedDict
 import msgspec
 
 from ...common.sorted_keys import SortedKeys
+from .candidates import Candidates
 from .deadlines import Deadlines
 
 ROW_BYTES, QUEUE_BYTES, DEADLINE_BYTES = 200, 100, 20
@@ -66,6 +67,7 @@ class Table(msgspec.Struct):
     deadlines: Deadlines = msgspec.field(default_factory=Deadlines)
     bytes: int = 0
     memory: int = 0
+    candidates: Candidates | None = None
 
     @classmethod
     def empty(cls, evicts: bool) -> Table:
@@ -78,18 +80,23 @@ class Table(msgspec.Struct):
         freed = (self.row_bytes - ROW_BYTES) * len(self.rows)
         self.rows, self.row_bytes = dict(self.rows), ROW_BYTES
         self.memory -= freed
+        self.candidates = None
         return freed
 
     def free_step(self) -> bool:
         """Free part of a table that is no longer used. Return whether more remains."""
         for _ in range(min(STEP, len(self.rows))):
-            self.rows.popitem()
+            key, _ = self.rows.popitem()
+            if self.candidates is not None:
+                self.candidates.remove(key)
         del self.deadlines.chunks[-4:]
         return self.order.clear_step() or bool(self.rows or self.deadlines.chunks)
 
     def mark_used(self, key: str) -> None:
         if type(self.rows) is OrderedDict:
             self.rows.move_to_end(key)
+            if self.candidates is not None:
+                self.candidates.remove(key)
 
     def mark_oldest(self, key: str) -> None:
         if type(self.rows) is OrderedDict:

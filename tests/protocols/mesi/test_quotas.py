@@ -10,6 +10,7 @@ from coterie.protocols.mesi.messages import (
     Configure,
     Count,
     Delete,
+    GetTtl,
     Set,
     Size,
 )
@@ -162,3 +163,11 @@ def test_a_row_that_grows_on_a_full_node_evicts_at_most_half_of_the_others():
     assert refusal.code is Code.FULL
     assert cluster.call(1, Set("pages", "page", bytes(32_000))).done
     assert "page" in cluster.logs[1].machine.tables["pages"].rows
+
+
+def test_an_evicting_cache_on_a_full_node_keeps_a_key_that_is_read():
+    cluster, _ = evicting_cache_on_a_full_node()
+    for n in range(30):
+        assert cluster.call(1, GetTtl("pages", "old3")).version
+        assert cluster.call(1, Set("pages", f"new{n}", bytes(2_000))).done
+    assert "new9" not in cluster.logs[1].machine.tables["pages"].rows

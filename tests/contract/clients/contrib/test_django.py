@@ -79,6 +79,24 @@ def test_an_oversized_value_leaves_a_miss(backend, size, limit, caplog):
     assert "not stored" in caplog.text
 
 
+def test_a_batch_reports_only_the_values_without_room(backend):
+    cache, values = backend(MAX_BYTES=400_000), dict.fromkeys(map(str, range(50)), "new")
+    cache.set("7", "old")
+    assert cache.set_many(values | {"7": bytes(500_000)}) == ["7"]
+    assert cache.get_many(values).keys() == values.keys() - {"7"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("near", [0, 1_000])
+def test_a_full_cache_keeps_the_key_that_every_request_reads(backend, near):
+    cache = backend(MAX_BYTES=2_000_000, NEAR=near)
+    cache.set_many({"menu": 1, "unread": 2}, None)
+    for number in range(600):
+        assert cache.get("menu") == 1
+        cache.get_or_set(f"page{number}", bytes(10_000), None)
+    assert cache.get("unread") is None
+
+
 def test_incr_is_atomic_and_creates_nothing(cache):
     async def count():
         return await asyncio.gather(*(cache.aincr("n") for _ in range(20)))
