@@ -38,6 +38,8 @@ class CoterieError(Exception):
 
     code: Code | None = None
     detail: tuple[str, ...] = ()
+    _failed_keys: tuple[str, ...] = ()
+    """Of a batch of cache writes, the keys that may not have been written."""
 
     def __str__(self) -> str:
         """The text may quote another program, and a traceback takes it to a terminal."""

@@ -46,7 +46,6 @@ from ..core.cache.plugin import (
     WriteRequest,
     near_read,
     node_read,
-    node_read_many,
     partition_key,
 )
 from ..core.core import Call
@@ -56,6 +55,7 @@ from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .bulk_reads import BulkRead
 from .bulk_writes import FEW_KEYS, Many, split
 from .counts import Count, CountSender, plain_count, recent_count
 from .heads import heads_of_caller
@@ -85,10 +85,6 @@ KEYS_AT_ONCE = 5_000
 """Keys of a batch that are looked up or routed without letting the loop run."""
 STEP_S = 0.005
 """How long a batch is encoded or decoded without letting the loop run."""
-INDIRECT_KEYS = 100
-"""For more keys, finding their homes costs less than reading them through a node's cache."""
-MANY_AT_ONCE = 5
-"""Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
 
 class AsyncCache(Named):
@@ -235,7 +231,7 @@ class AsyncCache(Named):
         if is_near:
             lines = dict(zip(lines, await self._lines(keys), strict=True))
         else:
-            await self._read_into(lines)
+            await BulkRead(self._channel, self.name, self._bounded, lines).run(keys)
         found = {
             key: one.value for key, one in lines.items() if one.version and one.value is not None
         }
@@ -658,7 +654,7 @@ class AsyncCache(Named):
             sent, writes = writes, []
             for write, call, result in zip(sent, calls, results, strict=True):
                 if _is_lost_set(write, call.result):
-                    writes += [mesi.Delete(self.name, key) for key in _keys_of(write)]
+                    writes.append(_deletion_of(write))
                 elif type(write) in mesi.BULK and isinstance(result, Full | TooLarge):
                     writes += write.singles()  # It changed nothing, but single writes may fit.
                 else:
@@ -730,16 +726,14 @@ class AsyncCache(Named):
         renewed = await self._renew_leases(keys)
         found = [renewed.get(key) or self._lookup(key) for key in keys]
         missed = [one for one in found if isinstance(one, Call)]
-        fetched = iter(await self._read_all(missed, mesi.Entry))
+        fetched = iter(await self._read_all(missed))
         return [next(fetched) if isinstance(one, Call) else one for one in found]
 
-    async def _read_all(
-        self, calls: Sequence[Call], kind: type[T], at_once: int = AT_ONCE
-    ) -> list[T]:
+    async def _read_all(self, calls: Sequence[Call]) -> list[mesi.Entry]:
         """Return the results of reads. It stops at a failure, so an outage costs one timeout."""
-        results: list[T] = []
-        for part in parts(calls, at_once):
-            results += [expect(one, kind) for one in await request_all(self._channel, part)]
+        results: list[mesi.Entry] = []
+        for part in parts(calls, AT_ONCE):
+            results += [expect(one, mesi.Entry) for one in await request_all(self._channel, part)]
         return results
 
     async def _renew_leases(self, keys: list[str]) -> dict[str, mesi.Entry]:
@@ -755,7 +749,7 @@ class AsyncCache(Named):
         if not expired:
             return {}
         calls = [near_read((self.name, key), False) for key in expired.values()]
-        entries = await self._read_all(calls, mesi.Entry)
+        entries = await self._read_all(calls)
         return dict(zip(expired.values(), entries, strict=True))
 
     def _read_call(self, key: str, *, latest: bool = False) -> Call:
@@ -763,29 +757,6 @@ class AsyncCache(Named):
         plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         bounded = self._bounded and not latest
         return (plugin.home_read if plugin else node_read)(self.name, key, bounded)
-
-    async def _read_into(self, lines: dict[str, Any]) -> None:
-        """Set each key of `lines` to its entry, without a near cache."""
-        plugins = self._channel.driver.plugins
-        if len(lines) > INDIRECT_KEYS and not (PLUGIN in plugins and plugins[PLUGIN].knows_homes):
-            # Any read starts the search for the homes, which takes about as long as that read.
-            await self._read_all([node_read(self.name, next(iter(lines)), False)], mesi.Entry)
-        plugin: CacheClientPlugin | None = plugins.get(PLUGIN)
-        build = plugin.home_read_many if plugin else node_read_many
-        calls: list[Any] = build(self.name, list(lines), self._bounded)
-        results = await self._read_all(calls, mesi.Entries, MANY_AT_ONCE)
-        for call, result in zip(calls, results, strict=True):
-            lines.update(zip(call.operation.keys, result.entries, strict=True))
-        if all(lines.values()):
-            return
-        omitted = [key for key, entry in lines.items() if entry is None]
-        # Fetch the rest in batches as large as one response held, because a node loads every key it
-        # is asked for. If no entry came back, size was not the cause.
-        step = (len(lines) - len(omitted)) // len(calls) or AT_ONCE
-        for start in range(0, len(omitted), step):
-            keys = omitted[start : start + step]
-            entries = await self._read_all([self._read_call(key) for key in keys], mesi.Entry)
-            lines.update(zip(keys, entries, strict=True))
 
 
 async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
@@ -796,6 +767,12 @@ async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
 
 def _keys_of(write: Any) -> tuple[str, ...]:
     return tuple(write.keys) if type(write) in mesi.BULK else (write.key,)
+
+
+def _deletion_of(write: mesi.Set | mesi.SetMany) -> mesi.Delete | mesi.DeleteMany:
+    if isinstance(write, mesi.SetMany):
+        return mesi.DeleteMany(write.cache, write.keys)
+    return mesi.Delete(write.cache, write.key)
 
 
 def _count_written(ended: list[tuple[Any, Any]], heads: dict[str, bytes]) -> int:

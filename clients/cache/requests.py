@@ -14,7 +14,15 @@ from ..arguments import Duration, quote_name, to_seconds
 from ..core.cache.key_cursor import KeyCursor
 from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..core.core import Call
-from ..errors import NO_EFFECT_ERRORS, BadName, Indeterminate, Unavailable, error_of, expect
+from ..errors import (
+    NO_EFFECT_ERRORS,
+    BadName,
+    CoterieError,
+    Indeterminate,
+    Unavailable,
+    error_of,
+    expect,
+)
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 
@@ -205,6 +213,8 @@ def all_written(keys: Iterable[str], results: Iterable[Any]) -> None:
         named = ", ".join(map(repr, failed[:10]))
         more = f" and {len(failed) - 10} more" if len(failed) > 10 else ""
         first.add_note(f"these keys may not have been written: {named}{more}")
+        if isinstance(first, CoterieError):
+            first._failed_keys = tuple(failed)
         raise first
 
 

@@ -103,6 +103,7 @@ NODE_READ = RetryPolicy(
     0.05, jitter_from_s=0.005, codes=(Code.BUSY, Code.NOT_LEADER, Code.UNSUPPORTED)
 )
 """The last two codes come from a former home, or from a cluster that is partly upgraded."""
+OVERLOADED_READ = RetryPolicy(0.1, max_s=0.8, jitter_from_s=0.005)
 SETTLEMENT = RetryPolicy(KEEPALIVE_S, codes=(*RETRYABLE, Code.STALE_REQUEST))
 """A settlement is idempotent, so it is also submitted again after it has expired."""
 HOME_SEARCH = RetryPolicy(0.02, max_s=2.0)

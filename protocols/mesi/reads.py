@@ -16,13 +16,10 @@ from ..plugin import RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
 from .cacher.eviction import Line, LruCache
 from .home.home import Home
-from .messages import READS_MAX, Entries, Entry, Get, GetMany, Name, Read, ReadMany
+from .messages import ENTRIES_BYTES, READS_MAX, Entries, Entry, Get, GetMany, Name, Read, ReadMany
 from .replies import Replies
 from .timing import ROUND_S
 from .validation import validate
-
-ENTRIES_BYTES = 4 << 20
-"""Limit on the values in one `ReadMany` response."""
 
 FIRST_WAVE = 32
 """The misses of a `ReadMany` that are fetched before anything is known of their size."""
@@ -268,8 +265,9 @@ class HomeReads:
             if self._clock >= home.until and home.serving and group in get.groups
         ]
         if not lapsed or self._waiting >= WAITING_MAX:
-            return self._read_many(request, position, get)
-        unconfirmed = len(lapsed)
+            return self._read_many(request, position, get, self._clock)
+        # By the end of a slow round, its confirmation has lapsed again. It still covers this read.
+        unconfirmed, arrived_at = len(lapsed), self._clock
 
         def on_round(confirmed: bool) -> None:
             nonlocal unconfirmed
@@ -277,7 +275,7 @@ class HomeReads:
             if not unconfirmed:  # After a failed round, `read_now` still leaves keys to the cacher.
                 self._waiting -= 1
                 self.begin_frame()
-                if (result := self._read_many(request, position, get)) is not None:
+                if (result := self._read_many(request, position, get, arrived_at)) is not None:
                     self._replies.add(request, position, result)
 
         self._waiting += 1
@@ -285,10 +283,12 @@ class HomeReads:
             home.read_barrier(on_round)
         return None
 
-    def _read_many(self, request: Request, position: int, get: GetMany) -> Result | None:
+    def _read_many(
+        self, request: Request, position: int, get: GetMany, clock: float
+    ) -> Result | None:
         if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self._output.limit:
             return _FRAME_FULL
-        homes, cache, clock = self._homes, get.cache, self._clock
+        homes, cache = self._homes, get.cache
         entries: list[Entry | None] = []
         size = unread = 0
         for key, group in zip(get.keys, get.groups, strict=True):

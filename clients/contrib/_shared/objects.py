@@ -219,20 +219,30 @@ class ObjectCache:
         small = {
             name: data for name, data in encoded.items() if len(data) <= self._large.part_bytes
         }
-        singly = [key for name, key in names.items() if name not in small]
-        refused = []
+        refused: set[str] = set()
         with Progress("keys") as done:
-            try:
-                for batch in _batches(small, lambda name: len(small[name])):
-                    self._call(self._large.set_many, {name: small[name] for name in batch}, ttl)
-                    done.count += len(batch)
-            except self._no_room:
-                singly = list(values)
-            for number, key in enumerate(singly, 1):
-                if not self.set(key, values[key], ttl):
-                    refused.append(key)
-                done.count = max(done.count, number)  # It may have been in a batch too.
-        return refused
+            for batch in _batches(small, lambda name: len(small[name])):
+                failed = self._set_batch({name: small[name] for name in batch}, ttl)
+                done.count += len(batch) - len(failed)
+                if failed:  # As in `set`, their old values must go.
+                    self._call(self._large.delete_many, failed)
+                    done.count += len(failed)
+                    refused.update(failed)
+            for name, key in names.items():
+                if name not in small:
+                    if not self.set(key, values[key], ttl):
+                        refused.add(name)
+                    done.count += 1
+        return [key for name, key in names.items() if name in refused]
+
+    def _set_batch(self, batch: dict[str, bytes], ttl: float | None) -> list[str]:
+        """Return the names for which there was no room. The client has tried each of them."""
+        try:
+            self._call(self._large.set_many, batch, ttl)
+        except self._no_room as error:
+            self.log.warning("Values were not stored in cache %r: %s", self.name, error)
+            return list(error._failed_keys or batch)
+        return []
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Return False if the key is absent or, as Redis does, if it had no expiry to remove."""

@@ -5,6 +5,11 @@ A read has no side effects, so a slow one is also sent to another node, and a no
 refuses reads is replaced. Each read completes once, within `timeout_s` of being sent. But a read
 that only waits in a full link is neither repeated nor timed out (`../sending/links.py`).
 
+Another node would have to fetch each key from the same home, at several times the cost. So a read
+stays at its home while that node answers and leads. A `GetMany` that must leave it ends with all
+its keys omitted, and its caller routes them anew. After a refusal for overload, a node's reads
+pause.
+
 Reads wait for room in their node's window. Their cost is estimated from recent values. A read that
 is given up keeps its room, because its response still takes the link. While callers give up
 before their reads have room, the newest go first: the oldest would be given up in the link.
@@ -23,12 +28,12 @@ from itertools import takewhile
 from ....protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, value_bytes
 from ....protocols.common.resends import SERVICE_S
 from ....protocols.errors import OVERLOADED, STORE_FAULT, Code
-from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
+from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read
 from ....protocols.plugin import Failure, Result
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
 from ..core import Core
 from ..locating.needs import Need, due_at
-from ..policy import LONG_AGO, NEVER, NODE_READ, SUSPECT_S, RetryTimer
+from ..policy import LONG_AGO, NEVER, NODE_READ, OVERLOADED_READ, RESEND_S, SUSPECT_S, RetryTimer
 from ..records import DONE, SENT, UNSENT, Call
 from ..sending.window import SLOW_S, Window, WindowSizes, held_too_long
 from .homes import HomeMap
@@ -58,7 +63,7 @@ BATCH = 1_000
 class ReadRequest(Call, eq=False, kw_only=True):
     """A cache read. If `name` is set, the near cache serves that line; otherwise a node does.
     `node` pins the read to one endpoint, with no failover. `home` is where a `Get` or `GetMany`
-    goes."""
+    goes. A read that continues another one's timeout has that one's `submitted_at`."""
 
     is_node_read = True
 
@@ -85,6 +90,8 @@ class _Lane:
         """The cost of the open reads."""
         self.gave_up_at, self.patience_s = LONG_AGO, 0.0
         """When a caller last gave up an unsent read, and how long it had waited."""
+        self.pause = RetryTimer()
+        """Runs from a refusal for overload, and ends early if another read gets its result."""
 
     def take_next(self, now: float) -> ReadRequest:
         if now - self.gave_up_at < self.patience_s:
@@ -145,7 +152,7 @@ class NodeReads:
             self._hold_until = None
         elif not self._unsent:
             self._hold_until = now + MISS_HOLD_S
-        call.submitted_at = now
+        call.submitted_at = call.submitted_at or now
         call.lane_key = call.home or call.node
         self._lanes[call.lane_key].unsent.append(call)
         self._unsent += 1
@@ -179,7 +186,7 @@ class NodeReads:
             self._node, self._last_contact_at = self._other_node(self._node), now
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for lane in self._lanes.values():
-            if lane.unsent:
+            if lane.unsent and lane.pause.at == NEVER:
                 for call in self._admit(lane, now):
                     by_node[call.home or call.node or self._node].append(call)
         self.homes.search(now)
@@ -227,6 +234,7 @@ class NodeReads:
         opened, complete = self._open, self._core.complete
         if results and (first := opened.get(sequences[0]) or self._given_up.get(sequences[0])):
             self._observe(first, results, now)
+        leaving = []
         for sequence, result in zip(sequences, results, strict=True):
             call = opened.get(sequence)
             if call is None:
@@ -234,17 +242,7 @@ class NodeReads:
                 self.on_other_response(sequence, result)
                 continue
             if type(result) is Failure and OVERLOADED in result.detail and not call.node:
-                self._close(call)
-                if self._core.links.is_any_full(now):  # The refusal has waited behind values.
-                    call.submitted_at, call.sequence = now, 0
-                if call.submitted_at <= now - self._timeout_s:
-                    complete(call, result)
-                else:
-                    call.cause = result.text
-                    self._lanes[call.lane_key].unsent.appendleft(
-                        call
-                    )  # for a new estimate of its cost
-                    self._unsent += 1
+                self._on_overloaded(call, result, now)
             elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
@@ -256,15 +254,46 @@ class NodeReads:
                         call.lane_key
                     ].in_flight -= call.cost  # others may not need the store
                     call.cost = 0
-                _detach_from_home(call)
+                if call.home:
+                    leaving.append(call)
                 if endpoint == call.sent_to:  # Otherwise a later copy is on its way.
                     self._retries[sequence] = call
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
-                self._lanes[call.lane_key].in_flight -= call.cost
+                lane = self._lanes[call.lane_key]
+                lane.in_flight -= call.cost
+                if lane.pause.attempts:
+                    lane.pause.reset()
                 self._progress_at = now
                 complete(call, result)
+        self._leave_home(leaving)
+        if any(call.completed for call in leaving):
+            self._core.probe()  # Their callers need the homes now.
+
+    def _on_overloaded(self, call: ReadRequest, refusal: Failure, now: float) -> None:
+        self._close(call)
+        if self._core.links.is_any_full(now):  # The refusal has waited behind values.
+            call.submitted_at, call.sequence = now, 0
+        if call.submitted_at <= now - self._timeout_s:
+            self._core.complete(call, refusal)
+            return
+        call.cause, call.overloaded = refusal.text, True
+        lane = self._lanes[call.lane_key]
+        lane.pause.start(OVERLOADED_READ, self._random, now)
+        lane.unsent.appendleft(call)  # for a new estimate of its cost
+        self._unsent += 1
+
+    def _leave_home(self, calls: Sequence[ReadRequest]) -> None:
+        """Turn each `Get` into a read that any node serves, and end each `GetMany`."""
+        for call in calls:
+            get, call.home = call.operation, ""
+            if type(get) is Get:
+                call.operation = Read(get.cache, get.key, get.bounded)
+            elif type(get) is GetMany and call.state != DONE:
+                call.state = DONE
+                self._close(call)
+                self._core.complete(call, Entries((None,) * len(get.keys)))
 
     def _observe(self, call: ReadRequest, results: Sequence[Result], now: float) -> None:
         """Learn from the first result of a response frame, which is that of `call`."""
@@ -306,9 +335,13 @@ class NodeReads:
 
     def deadline(self) -> float | None:
         at = min(self._retry_timer.at, self._check_at, self._hold_until or NEVER)
+        if self._unsent:
+            at = min(at, *[lane.pause.at for lane in self._lanes.values()])
         return at if at < NEVER else None
 
     def on_deadline(self, now: float) -> None:
+        for lane in self._lanes.values():
+            lane.pause.expire(now)
         if self._retry_timer.expire(now):
             calls, self._retries = self._retries, {}
             if self._node is not None:
@@ -347,6 +380,8 @@ class NodeReads:
                 late.append(call)
             elif is_silent or not links.may_hold(node, call.sent_at):
                 self._free_given_up(call.sequence)
+        if not is_silent:
+            late = self._keep_at_home(node, late, others, now)
         if others and not any(call.is_hedged for call in late) and links.may_guess(late, now):
             hedged = late
         elif others and is_silent:
@@ -357,7 +392,28 @@ class NodeReads:
         else:
             hedged = self._stuck_at(node, late, now)
         if hedged:
+            if is_silent or any(call.home for call in hedged):
+                self.homes.forget(node)
+                self._leave_home(
+                    [c for c in (*hedged, *self._lanes[node].unsent) if c.home == node]
+                )
             self._hedge(node, self._choose(others), hedged, now)
+
+    def _keep_at_home(
+        self, node: str, late: list[ReadRequest], others: list[str], now: float
+    ) -> list[ReadRequest]:
+        """Repeat the lost reads of a home that answers. Return the reads that may go elsewhere."""
+        staying: list[ReadRequest] = []
+        free: list[ReadRequest] = []
+        for call in late:
+            stays = call.home and not self.homes.has_moved(call.operation, node)
+            (staying if stays else free).append(call)
+        if staying:
+            for other in others:  # If the home is cut off from them, one reports its partitions.
+                self._core.links.watch(other, now)
+            overdue = [call for call in staying if call.sent_at <= now - RESEND_S]
+            self._send(node, self._core.links.to_resend(node, overdue, now), now)
+        return free
 
     def _stuck_at(self, node: str, late: list[ReadRequest], now: float) -> list[ReadRequest]:
         """The reads to repeat although their node responds. One that serves no read at all may be
@@ -372,14 +428,10 @@ class NodeReads:
     def _hedge(self, slow: str, other: str, calls: Sequence[ReadRequest], now: float) -> None:
         for call in calls:
             call.is_hedged = True
-        self.homes.forget(slow)
-        for call in (*calls, *self._lanes[slow].unsent):
-            if call.home == slow:
-                _detach_from_home(call)
         self._core.probe()  # notices a replaced cluster
         if slow == self._node and self._last_contact_at <= now - HEDGE_S:
             self._node, self._last_contact_at = other, now
-        self._send(other, calls, now)
+        self._send(other, [call for call in calls if call.state != DONE], now)
 
     def _fail_timed_out(self, now: float) -> None:
         links = self._core.links
@@ -405,7 +457,10 @@ class NodeReads:
         for call in list(takewhile(lambda one: one.submitted_at <= too_old, lane.unsent)):
             if call.state == DONE:
                 continue
-            if is_silent:
+            if is_silent and call.overloaded:
+                call.state = DONE
+                self._core.complete(call, Busy(call.cause))
+            elif is_silent:
                 self._fail_unanswered(call, now)
             elif not call.batched:
                 self._core.complete(call, held_too_long(now - call.submitted_at))
@@ -439,12 +494,3 @@ class NodeReads:
         self._check_at = NEVER
         for call in calls:
             self._core.complete(call, CoterieError(CLOSED))
-
-
-def _detach_from_home(call: ReadRequest) -> None:
-    """Turn a read at a home into one that any node of any version serves."""
-    get, call.home = call.operation, ""
-    if type(get) is Get:
-        call.operation = Read(get.cache, get.key, get.bounded)
-    elif type(get) is GetMany:
-        call.operation = ReadMany(get.cache, get.keys, get.bounded)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
 from ....clients.arguments import check_name
+from ....clients.cache.bulk_reads import BulkRead
 from ....clients.cache.cache import AsyncCache
-from ....clients.cache.requests import TTL_MAX_S, request_all, ttl_us
-from ....clients.core.cache.plugin import CacheClientPlugin, node_read
-from ....clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
+from ....clients.cache.requests import TTL_MAX_S, ttl_us
+from ....clients.errors import BadName, CoterieError, Indeterminate, TooLarge
 from ....protocols.allowances import Allowance
 from ....protocols.errors import Code
-from ....protocols.mesi.messages import Entries, Entry, Set, SetMany, Written
+from ....protocols.mesi.messages import Entry, Set, SetMany, Written
 from ....protocols.mesi.state.machine import INTEGER_MAX
 from ....protocols.mesi.state.table import memory_needed
 from ....protocols.mesi.validation import VALUE_BYTES_MAX
@@ -127,18 +127,12 @@ class CacheBatchRoutes:
 
     async def _read(self, name: str, keys: list[str], found: dict[str, Entry]) -> None:
         """Unlike `get_many`, it keeps the versions, and stops before values fill the memory."""
-        driver = self._cluster.driver
-        while keys:
-            calls: list[Any] = driver.plugin(CacheClientPlugin).home_read_many(name, keys, False)
-            for call, result in zip(calls, await request_all(driver, calls), strict=True):
-                read = zip(call.operation.keys, expect(result, Entries).entries, strict=True)
-                found |= {key: entry for key, entry in read if entry is not None}
-            if keys := [key for key in keys if key not in found]:
-                # A single read waits for whatever made a node omit keys, or reports it.
-                key = keys.pop()
-                found[key] = expect(await driver.request(node_read(name, key, False), True), Entry)
+
+        def check_size() -> None:
             if _value_bytes(found) > READ_BYTES_MAX:
                 raise TooLarge(f"the values exceed {READ_BYTES_MAX} bytes; ask for fewer keys")
+
+        await BulkRead(self._cluster.driver, name, False, found).run(keys, check_size)
 
     @route("POST /api/cache/set", Affected, NAME, body=SetBody, is_batch=True)
     async def set(self, request: Request) -> Response:

@@ -27,9 +27,10 @@ from coterie.clients.core.core import Call, Core
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols import versions
-from coterie.protocols.errors import Code
+from coterie.protocols.errors import OVERLOADED, Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.messages import (
+    ENTRIES_BYTES,
     Entries,
     Entry,
     Get,
@@ -341,20 +342,18 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
     """A node fetches every requested key but returns only those that fit. Requesting all remaining
     keys each time would take quadratic time."""
     requested: list[int] = []
+    value = bytes(ENTRIES_BYTES // 4)
 
-    async def of_node(channel: object, calls: Sequence[Any], *at_once: int) -> list[Result]:
-        requested.append(len(calls))
-        if type(calls[0].operation) is Read:
-            return [Entry(1, call.operation.key.encode()) for call in calls]
+    async def of_node(channel: object, calls: Sequence[Any]) -> list[Result]:
         [call] = calls
-        fits = [Entry(1, key.encode()) for key in call.operation.keys[:4]]
-        return [Entries((*fits, *[None] * (len(call.operation.keys) - 4)))]
+        requested.append(count := len(call.operation.keys))
+        return [Entries(tuple(Entry(1, value) if n < 4 else None for n in range(count)))]
 
-    monkeypatch.setattr("coterie.clients.cache.cache.request_all", of_node)
+    monkeypatch.setattr("coterie.clients.cache.bulk_reads.request_all", of_node)
     cache = coterie.AsyncClient("tcp://127.0.0.1:1").cache("c")
     keys = [f"k{number}" for number in range(22)]
-    assert asyncio.run(cache.get_many(keys)) == {key: key.encode() for key in keys}
-    assert requested == [1, 4, 4, 4, 4, 2]
+    assert list(asyncio.run(cache.get_many(keys))) == keys
+    assert requested == [22, 4, 4, 4, 4, 2]
 
 
 def test_large_values_are_written_in_small_batches() -> None:
@@ -411,8 +410,8 @@ def test_a_home_that_refuses_or_is_silent_is_avoided_until_it_is_found_again(cod
         reader.respond(home, sequences, Failure(code), Failure(code))
     reader.pass_time(0.7 if code is None else 0.06)
     [_, (other, again, _)] = reader.requested
-    assert again == sequences and (code is not None or other != home)
-    assert [call.operation for call in calls] == [Read("c", "k", True), ReadMany("c", ("k",), True)]
+    assert again == sequences[:1] and (code is not None or other != home)
+    assert calls[0].operation == Read("c", "k", True) and calls[1].result == Entries((None,))
 
     later = reader.caches.home_read("c", "k", False)
     assert reader.caches.endpoint_for(later) is None
@@ -525,3 +524,73 @@ def test_each_late_response_without_a_caller_halves_the_window():
         reader.respond(node, [sequence], Entry(1, bytes(100_000)))
     reader.read(*map(str, range(100)))
     assert len(reader.flush()[0][2]) == 2
+
+
+def answer_probes(reader, seconds):
+    """Every node answers what the client asks about it, but no read."""
+    for _ in range(round(seconds / 0.1)):
+        reader.core.nodes.responded_at.update(dict.fromkeys(NODES, reader.now))
+        reader.pass_time(0.1)
+
+
+def test_reads_stay_at_a_home_that_answers_until_another_node_reports_the_partition():
+    reader = located()
+    one, many = (
+        reader.caches.home_read("c", "k", False),
+        *reader.caches.home_read_many("c", "k", False),
+    )
+    for call in one, many:
+        reader.caches.submit(call, reader.now)
+    [(home, _, _)] = reader.flush()
+    answer_probes(reader, 2)
+    assert {node for node, _, _ in reader.requested} == {home} and reader.caches.knows_homes
+    other = next(node for node in NODES if node != home)
+    reader.core._on_leaders(other, [(one.operation.group, 2, 0)], 12, reader.now)
+    answer_probes(reader, 0.7)
+    assert one.sent_to != home and many.result == Entries((None,))
+
+
+def test_a_hedged_read_takes_no_other_read_from_its_home():
+    reader = located()
+    reader.read("slow")
+    reader.flush()
+    answer_probes(reader, 0.7)
+    assert len(reader.requested) == 2 and reader.caches.knows_homes
+
+
+OVERLOAD = Failure(Code.BUSY, "the node is overloaded", (OVERLOADED,))
+
+
+def test_an_overloaded_node_gets_ever_fewer_copies():
+    reader = Reader()
+    [call] = reader.read("a")
+    reader.flush()
+    refused = 0
+    while not call.completed:
+        for node, sequences, _ in reader.requested[refused:]:
+            reader.respond(node, sequences, OVERLOAD)
+        refused = len(reader.requested)
+        assert not reader.flush()
+        reader.pass_time(0.01)
+    assert 5 < refused < 25 and reader.now < 105.3
+    assert call.result == OVERLOAD or isinstance(call.result, Busy)
+    reader.pass_time(1)
+    assert len(reader.requested) == refused and reader.caches.deadline() is None
+
+
+def test_a_result_ends_the_pause_after_an_overload():
+    reader = Reader()
+    reader.read("a", "b")
+    [(node, sequences, _)] = reader.flush()
+    reader.respond(node, sequences, OVERLOAD, Entry(0))
+    assert reader.flush()[0][2] == ["a"]
+
+
+def test_the_read_of_an_omitted_key_continues_the_timeout():
+    reader = Reader()
+    call = node_read("c", "a", False)
+    call.submitted_at = reader.now - 4
+    reader.caches.submit(call, reader.now)
+    reader.flush()
+    reader.pass_time(1.2)
+    assert isinstance(call.result, Unavailable)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import coterie
+from coterie.clients.cache import bulk_reads
 from coterie.clients.cache import cache as cache_api
 from coterie.clients.cache.bulk_writes import BULK_BYTES, FEW_KEYS, split
 from coterie.clients.cache.heads import with_heads
@@ -40,6 +41,7 @@ def sent(monkeypatch):
         return await request_all(channel, calls)
 
     monkeypatch.setattr(cache_api, "request_all", noting)
+    monkeypatch.setattr(bulk_reads, "request_all", noting)
     return operations
 
 
@@ -115,6 +117,7 @@ def test_a_volatile_batch_whose_home_has_changed_becomes_deletions(client, name,
 
     async def losing_sets(channel, calls):
         if type(calls[0].operation) is not SetMany:
+            assert {type(call.operation) for call in calls} == {DeleteMany}
             return await request_all(channel, calls)
         for call in calls:
             call.result = OTHER_TERM
@@ -141,7 +144,7 @@ def test_only_the_keys_that_a_near_cache_can_keep_pass_through_it(client, name):
     assert {key for _, key in cache._impl._lru.lines} == set(KEYS[-10:])
 
 
-@pytest.mark.parametrize("keys", [KEYS, KEYS[: cache_api.INDIRECT_KEYS]])
+@pytest.mark.parametrize("keys", [KEYS, KEYS[: bulk_reads.INDIRECT_KEYS]])
 def test_a_new_client_looks_for_the_homes_before_a_large_read(cluster, name, sent, keys):
     with cluster.client() as client:
         assert client.cache(name).get_many(keys) == {}

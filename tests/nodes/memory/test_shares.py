@@ -56,7 +56,7 @@ HOLDERS = {
     "protocols/bodies/settings.py unwritten_bytes": "unwritten_bodies",
     "protocols/mesi/home/external.py UNSAVED_BYTES_MAX": POOL,
     "protocols/mesi/messages.py VOLATILE_BYTES": POOL,
-    "protocols/mesi/reads.py ENTRIES_BYTES": "waiting_output",
+    "protocols/mesi/messages.py ENTRIES_BYTES": "waiting_output",
     "protocols/mesi/state/machine.py BYTES_MAX": POOL,
     "protocols/plugin.py RESPONSES_BYTES": "waiting_output",
     "protocols/queue/backlog/spilling.py file_bytes": "unwritten_bodies",

@@ -204,10 +204,12 @@ def test_a_home_defers_a_read_that_could_be_stale(query, cause):
     assert not node.results() and node.plugin.cacher.flights
 
 
-def test_a_batch_after_a_pause_waits_for_one_round_and_fetches_nothing():
+@pytest.mark.parametrize("round_s", [0, 3 * ROUND_S])
+def test_a_batch_after_a_pause_waits_for_one_round_and_fetches_nothing(round_s):
     node = HomeNode()
     node.harness.tick(ROUND_S, wake=False)
     assert node.request(GET_MANY) is None
+    node.harness.now += round_s
     node.harness.confirm()
     assert node.results() == [Entries((Entry(node.harness.version_of(1), b"v"), Entry(0)))]
     assert not node.plugin.cacher.flights
