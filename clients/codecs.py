@@ -44,9 +44,13 @@ class Encoder:
         """Encode a value. Raises `TooLarge` or the codec's own error."""
         data = self.encode(value)
         if len(data) > VALUE_BYTES_MAX:
-            text = f"the value has {len(data)} bytes; the limit is {VALUE_BYTES_MAX}"
-            raise TooLarge(f"{text}. Split it across several keys")
+            raise too_large(data)
         return data
+
+
+def too_large(data: bytes) -> TooLarge:
+    text = f"the value has {len(data)} bytes; the limit is {VALUE_BYTES_MAX}"
+    return TooLarge(f"{text}. Split it across several keys")
 
 
 def encoder_of(codec: Codec) -> Encoder:

@@ -37,7 +37,7 @@ from ..arguments import (
     check_name,
     check_string,
 )
-from ..codecs import Codec, encoder_of
+from ..codecs import Codec
 from ..core.cache.near_writes import FlushRequest
 from ..core.cache.plugin import (
     PLUGIN,
@@ -60,6 +60,7 @@ from .bulk_writes import FEW_KEYS, Many, split
 from .counts import Count, CountSender, plain_count, recent_count
 from .heads import heads_of_caller
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
+from .records import cache_encoder
 from .requests import (
     AT_ONCE,
     NEAR_MAX,
@@ -138,7 +139,7 @@ class AsyncCache(Named):
         self._durable = durable is not False
         self._near, self._near_bytes = near, near_bytes or math.inf
         self._bounded = consistency == "bounded"
-        self._encoder = encoder_of(codec)
+        self._encoder = cache_encoder(codec)
         self._counts = CountSender()
         self._lru: LruCache | None = None
         self._hit: Callable[[mesi.Name], Line | None] | None = None

@@ -26,7 +26,7 @@ from zoneinfo import ZoneInfo
 import msgpack  # type: ignore[import-untyped]
 
 from ...bus.signals import reraise_if_from_signal
-from ..codecs import Encoder
+from ..codecs import VALUE_BYTES_MAX, Encoder, too_large
 from ..errors import TooLarge
 from .call_keys import CallKey
 from .comparison import changed_part
@@ -41,11 +41,13 @@ from .introspection import (
     real_type,
 )
 from .names import DEFINITIONS_MAX, class_name, holds_objects
+from .records import RECORD, RecordEncoder
 
-_UNGUARDED = (
-    "it cannot be stored with what tells equal calls apart. Define the function in an imported "
-    "module, and give it a key= that returns plain values"
-)
+PLAIN, EXTENDED, RECORDED = "", "+", "="
+"""The marks that end a result's key. `EXTENDED` is for what plain MessagePack or the cache's codec
+does not preserve. `RECORDED` is for a record (`records.py`). Processes of 0.9 would pass that to
+the codec, so it has a key of its own."""
+
 RESULTS_MAX = 4
 """Different results under one key. Each hit reads them all."""
 DIGESTS_MAX = 32
@@ -144,16 +146,24 @@ _classes: WeakValueDictionary[str, type] = WeakValueDictionary()
 
 class ResultFormat:
     """Uses the cache's codec if that preserves a result, and otherwise `ResultCodec`. In a cache
-    with a codec, the latter's output is base64 text. If neither preserves it, the codec decides."""
+    with a codec, the latter's output is base64 text. If neither preserves it, the codec decides.
+
+    A result always passes through the codec, which may encrypt it. A program's own codec gets
+    nothing else: the digests of a result's variants are in a record around the codec's output.
+    """
 
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
         self._codec = ResultCodec()
+        self.shared_mark = RECORDED if isinstance(encoder, RecordEncoder) else EXTENDED
+        """That of the key which holds results with digests."""
+        self.marks = tuple(dict.fromkeys((PLAIN, EXTENDED, self.shared_mark)))
 
-    def decode(self, value: Any, extended: bool, call: CallKey | None = None) -> Any:
+    def decode(self, value: Any, mark: str, call: CallKey | None = None) -> Any:
         """Decode what the cache's `get` returned. Raises LookupError if it is a result for
         another variant of the call."""
-        found, variant = self._decoded(value, extended), call.variant if call else ""
+        found = self._unpacked(value) if mark == RECORDED else self._decoded(value, bool(mark))
+        variant = call.variant if call else ""
         if type(found) is not _Guarded:
             if variant:
                 raise LookupError(variant)
@@ -170,22 +180,19 @@ class ResultFormat:
             return self._codec.loads(value, extended)
         return self._codec.loads(b64decode(value), True) if extended else value
 
-    def encode(self, result: Any, call: CallKey | None = None) -> tuple[bytes, bool, Any]:
-        """Return the bytes to store, whether they are extended, and their decoded copy."""
+    def encode(self, result: Any, call: CallKey | None = None) -> tuple[bytes, str, Any]:
+        """Return the bytes to store, the mark of their key, and their decoded copy."""
         data, extended, copy = self._encoded(result)
         if call and any(digests := call.digests()):
             try:
-                return self._packed(_Guarded(digests, data, extended)), True, copy
-            except Exception as error:  # The codec takes no text, or the result is too large now.
-                reraise_if_from_signal(error)
-                if call.variant and isinstance(error, TooLarge):
-                    raise
+                return self._packed(_Guarded(digests, data, extended)), self.shared_mark, copy
+            except TooLarge:
                 if call.variant:
-                    raise TypeError(f"{_UNGUARDED}: {error}") from error
-        return data, extended, copy
+                    raise
+        return data, EXTENDED if extended else PLAIN, copy
 
     def combine(self, data: bytes, stored: bytes) -> bytes | None:
-        """Add a new extended result to those that are stored for other variants.
+        """Add a new result with the `shared_mark` to those that are stored for other variants.
 
         Return None if it is to replace them: they are for the same, unreadable, or too large.
         """
@@ -198,14 +205,24 @@ class ResultFormat:
         return None
 
     def _results(self, data: bytes) -> list[_Guarded]:
-        """Those of an extended entry. One without digests is for the variant ""."""
-        found = self._loaded(data, True)
+        """Those of a shared entry. One without digests is for the variant ""."""
+        found = self._unpacked(data) if self.shared_mark == RECORDED else self._loaded(data, True)
         return found.results() if type(found) is _Guarded else [_Guarded([""], data, True)]
 
     def _packed(self, guarded: _Guarded) -> bytes:
         packed, _ = self._codec.dumps(guarded)
+        if self.shared_mark == RECORDED:
+            if len(record := RECORD + packed) > VALUE_BYTES_MAX:
+                raise too_large(record)
+            return record
         value = packed if self._encoder.loads is None else b64encode(packed).decode()
         return _verified(guarded, self._stored(value, True))[0]
+
+    def _unpacked(self, record: bytes) -> _Guarded:
+        found = self._codec.loads(record.removeprefix(RECORD), True)
+        if type(found) is not _Guarded:  # It would be a result that the codec has not decoded.
+            raise ValueError("the value is no record of results")
+        return found
 
     def _encoded(self, result: Any) -> tuple[bytes, bool, Any]:
         if self._encoder.loads is None:
@@ -228,11 +245,9 @@ class ResultFormat:
 
     def filler(self) -> bytes:
         """A meaningless value that does not break a listing of the cache's items."""
-        try:
-            return self._encoder.dumps("")
-        except Exception as error:
-            reraise_if_from_signal(error)
-        return b""
+        if self.shared_mark == RECORDED:
+            return RECORD
+        return b"" if self._encoder.loads is None else self._encoder.dumps("")
 
     def _stored(self, value: Any, extended: bool) -> tuple[bytes, bool, Any]:
         data = self._encoder.dumps(value)

@@ -6,6 +6,7 @@ import datetime
 import enum
 import functools
 import gc
+import json
 import pickle
 import sys
 import types
@@ -19,6 +20,7 @@ from django.utils import functional, safestring
 import coterie
 from coterie.clients.cache import names, results
 from coterie.clients.cache.call_keys import CallKeys
+from coterie.clients.cache.records import RECORD, cache_encoder
 from coterie.clients.cache.results import ResultCodec, ResultFormat
 from coterie.clients.codecs import encoder_of
 
@@ -275,3 +277,19 @@ def test_a_codec_may_consume_a_result():
 def test_a_result_that_the_codec_refuses_is_not_stored():
     with pytest.raises(TypeError, match="this module"):
         ResultFormat(encoder_of(pickle)).encode(sys)
+
+
+def test_what_0_9_passed_through_a_programs_codec_is_read_for_its_own_variant():
+    """0.9 gave every codec the text that "json" still gets."""
+    calls = [CallKeys(sorted, None).of((one,), {}) for one in ({"a": 1, "b": 2}, {"b": 2, "a": 1})]
+    stored, mark, _ = ResultFormat(encoder_of("json")).encode("ba", calls[1])
+    encoder = cache_encoder(json)
+    assert mark == "+" and mark in ResultFormat(encoder).marks
+    assert ResultFormat(encoder).decode(encoder.loads(stored), mark, calls[1]) == "ba"
+    with pytest.raises(LookupError):
+        ResultFormat(encoder).decode(encoder.loads(stored), mark, calls[0])
+
+
+def test_a_record_is_no_result_by_itself():
+    with pytest.raises(ValueError, match="no record"):
+        ResultFormat(cache_encoder(json)).decode(RECORD + b"\x07", "=")
