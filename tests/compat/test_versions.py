@@ -263,6 +263,17 @@ def test_a_cluster_below_the_oldest_version_appends_no_command_until_it_has_rise
     assert cluster.versions() == versions_of_commands == {NEW}
 
 
+def test_a_cluster_below_the_oldest_version_skips_to_the_newest(monkeypatch):
+    """At a version in between, its queues would lose what tells them from newer ones."""
+    cluster = Engines(OLD, OLD, OLD)
+    for module in (group, upgrades, version_gate):
+        monkeypatch.setattr(module, "OLDEST", NEW)
+    cluster.restart_all(NEW + 1)
+    cluster.run()
+    assert cluster.versions() == {NEW + 1}
+    assert len(cluster.engines["n0"].log.groups[0].configurations) == 2
+
+
 def test_a_leader_does_not_raise_a_majority_of_older_nodes_to_the_oldest_version(monkeypatch):
     cluster = Engines(NEW, NEW, OLD)
     follower = "n1" if cluster.leader(group=0) == "n0" else "n0"
