@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from ...protocols.errors import Code
-from ...protocols.placement.messages import ReadState, ReportBackup
+from ...protocols.placement.messages import ReadLog, ReadState, ReportBackup, TakeCut
 from ...protocols.plugin import Failure, Query, Result
 from ...protocols.traits import label_of
 from ...protocols.users.messages import AddUser, UpdateUser
@@ -34,6 +34,8 @@ class Audit:
         self._reset_at = 0.0
         self._connected: set[tuple[str, str, str]] = set()
         """The connections that were logged, so `LINES_PER_S` bounds it."""
+        self._log_readers: set[tuple[str, str]] = set()
+        """Likewise, the users and addresses whose `ReadLog` was logged. A backup sends many."""
         self._forget_at = 0.0
 
     def denied(self, user: str, address: str, action: str, reason: str) -> None:
@@ -61,19 +63,22 @@ class Audit:
             self._reset_at = now + 1.0
         if now >= self._forget_at:
             self._connected.clear()
+            self._log_readers.clear()
             self._forget_at = now + RECONNECT_S
 
     def admin_action(
         self, user: str, address: str, group: int, request: Any, result: Result
     ) -> None:
-        """Log a change or the start of a backup, unless it was only redirected."""
-        if isinstance(request, Query) and (type(request) is not ReadState or request.piece):
+        """Log a change or a step of a backup, unless it was only redirected."""
+        if isinstance(request, Query) and not self._begins_a_step(user, address, request):
             return
         code = result.code if isinstance(result, Failure) else None
         if code in (Code.NOT_LEADER, Code.UNKNOWN_GROUP):
             return
-        if isinstance(request, ReadState | ReportBackup) and not self._has_room("admin", user):
+        if isinstance(request, Query | ReportBackup) and not self._has_room("admin", user):
             return
+        if type(request) is ReadLog and code is None:
+            self._log_readers.add((user, address))
         subject = request.user if isinstance(request, AddUser | UpdateUser) else request
         action = label_of(type(request))
         fields = {"user": user, "action": action, "group": group}
@@ -85,6 +90,11 @@ class Audit:
             fields["token_id"] = token_hash[:4].hex()  # shows that a token was replaced
         outcome = code.name.lower() if code else "ok"
         self._log("admin", {**fields, "outcome": outcome, "address": address})
+
+    def _begins_a_step(self, user: str, address: str, query: Query) -> bool:
+        if type(query) is ReadLog:
+            return (user, address) not in self._log_readers
+        return type(query) is TakeCut or (type(query) is ReadState and not query.piece)
 
     def admin_route(self, user: str, address: str, route: str, target: str) -> None:
         """Log an admin's HTTP request. The action that it causes has the gateway's address."""

@@ -15,7 +15,7 @@ from ...protocols.access import AccessPolicy, policy_of
 from ...protocols.checking import select
 from ...protocols.common import scopes
 from ...protocols.errors import Code
-from ...protocols.placement.messages import ReadState
+from ...protocols.placement.messages import ReadLog, ReadState, TakeCut
 from ...protocols.plugin import (
     CONTROL,
     Cancel,
@@ -110,11 +110,11 @@ class AccessControl:
             self._permissions |= permissions_of(plugin)
         for policy in self._policies.values():
             if policy.kind == BACKUP:  # The rules for that plugin must not open all data.
-                self._permissions[ReadState] = ADMIN
+                self._permissions |= dict.fromkeys((ReadState, ReadLog, TakeCut), ADMIN)
             if policy.on_enforced is not None:
                 policy.on_enforced()
         self._audited = {kind for kind, needed in self._permissions.items() if needed is ADMIN}
-        self._audited.add(ReadState)
+        self._audited |= {ReadState, ReadLog, TakeCut}
         self._redactions = dict(REDACTIONS)
         self._redactions[Described] = partial(redact_described, plugins)
         self._redactions[SessionList] = self._own_sessions

@@ -19,10 +19,10 @@ import click
 from ...clients.cli.common import WrongUsage
 from ...clients.cli.values import ShellPath
 from ...clients.errors import CoterieError
+from ..admin import saving
 from ..admin.administration import Administration
 from ..admin.report import decode_all
 from ..files import sync_directory, sync_file
-from ..storage import backup
 from ..storage.progress import Progress
 from ..storage.restore import restore_backup
 from ..storage.snapshots import BLOCK_BYTES
@@ -37,6 +37,11 @@ STANDARD_OUTPUT = Path("-")
 UNNAMED = ".rotating"
 """A rotated backup, until its cluster id is known."""
 
+NO_CUT = (
+    "warning: until 'coterie upgrade finish', a backup has each group from another moment. It can"
+    " lack a job that moved to another queue meanwhile; stop the workers to rule that out"
+)
+
 
 @snapshot.command()
 @click.argument("file", type=ShellPath(), metavar="FILE")
@@ -46,10 +51,13 @@ UNNAMED = ".rotating"
 def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     """Back up a running cluster to FILE (- for standard output).
 
-    Each Raft group is saved at its own point in time. Volatile caches and values in a Redis store
-    are left out. The file holds all other client data and the session identities, so protect it
-    like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to different
-    clusters or a file of message bodies cannot be read.
+    The backup has the whole cluster as it was at one instant, near the end of the command. Below
+    cluster version 11, each Raft group is from another moment, and the command warns of that.
+
+    Volatile caches and values in a Redis store are left out. The file holds all other client data
+    and the session identities, so protect it like a data directory. Exits 69 without a quorum, 75
+    if a leader keeps responding too slowly, and 1 if the nodes belong to different clusters or a
+    file of message bodies cannot be read.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
         raise click.ClickException(f"{file} already exists; --force replaces it")
@@ -106,10 +114,13 @@ def _save(file: Path, endpoints: str, force: bool, progress: Progress) -> Backup
             if not partitions:
                 text = "the cluster is still bootstrapping; retry in a second"
                 raise click.ClickException(text)
-            backup.write(opened, range(partitions + 1), cluster.state, progress, _estimate(cluster))
+            with tempfile.TemporaryFile(dir=directory) as spool:
+                saving.save(opened, spool, cluster, partitions, progress, _estimate(cluster))
             opened.flush()
             sync_file(descriptor)
         found = verify_backup(unfinished, progress)
+        if not found.has_cut:
+            click.echo(NO_CUT, err=True)
         if directory is None:
             advance = progress("writing", found.size)
             with open(unfinished, "rb") as saved:

@@ -197,6 +197,10 @@ def backup_text(found: BackupReport) -> str:
         f"the backup of cluster {found.configuration.cluster:016x} is intact: "
         f"{found.size:,} bytes, BLAKE2b {found.digest}",
     ]
+    if found.has_cut:
+        lines.append(f"it is one cut through all groups, with {found.entries:,} further entries")
+    else:
+        lines.append("it is not one cut: each group is from another moment")
     if found.body_files:
         lines.append(f"it includes message bodies: {_files(found.body_files, found.body_bytes)}")
     if found.external:

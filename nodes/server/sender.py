@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from ...bus.codec import Codec, TooLarge
 from ...bus.publications import Numbering
 from ...protocols.allowances import Allowance
+from ...protocols.common.load import is_urgent
 from ...protocols.common.resends import BULK_BYTES
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message, Notification, Request, Result
@@ -128,6 +129,9 @@ class Sender:
                 frames = self._peer_frames(engine, to, plugin, main) if main else []
                 if express:
                     self._sockets.send_express(to, *self._peer_frames(engine, to, plugin, express))
+            elif all(map(is_urgent, messages)):
+                self._sockets.send_express(to, *self._peer_frames(engine, to, plugin, messages))
+                continue
             else:
                 frames = self._peer_frames(engine, to, plugin, messages)
                 if sum(map(len, frames)) > BULK_BYTES:

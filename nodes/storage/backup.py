@@ -1,28 +1,39 @@
-"""The backup format: a snapshot of every group in one file.
+"""The backup format: a snapshot of every group, and the entries from there to one cut, in one file.
 
-Groups are copied one after another, so each is consistent only in itself. `MAGIC` is followed by
-MessagePack arrays `[group, piece]`, starting with group 0. The last 16 bytes are the BLAKE2b-128
-digest of the rest. A partition's snapshot includes its body files, in the section `/bodies`.
+A line with the format's number is followed by:
+
+1. The snapshots, as MessagePack arrays `[group, piece]`, starting with group 0. A partition's
+   snapshot includes its body files, in the section `/bodies`. Its entries create any later ones.
+2. The entries after the snapshots, as arrays `[group, entry]`, in the same order of groups.
+3. The offset of the entries in the file, in 8 bytes.
+4. The BLAKE2b-128 digest of the rest, in 16 bytes.
+
+Format 1 lacks parts 2 and 3, so each of its groups is from another moment. It is still written for
+a cluster that can go back to a release which reads no other.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import BinaryIO, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 import msgpack  # type: ignore[import-untyped]
+import msgspec
 
-from ...protocols.records import GroupId
+from ...protocols.records import Entry, GroupId
 from ...protocols.replica.snapshot import ITEM_BYTES_MAX, DamagedSnapshot, UnknownFormat
 from ..files import version_mismatch
 from .progress import Advance, Progress, silent
 from .snapshots import BLOCK_BYTES, DIGEST_BYTES, new_digest
 
-VERSION = 1
-MAGIC = b"coterie backup %d\n" % VERSION
+VERSION, WITHOUT_CUT = 2, 1
+_FIRST_LINE = b"coterie backup %d\n"
+_START = len(_FIRST_LINE % VERSION)
+_OFFSET = struct.Struct(">Q")
 
 ATTEMPTS = 5
 """Attempts to copy a group. A leader change restarts the copy."""
@@ -35,17 +46,43 @@ class DamagedBackup(DamagedSnapshot):
     """The file is not a complete, valid backup."""
 
 
+class Logs:
+    """Collects the groups' entries in an empty file, because they arrive in turns."""
+
+    def __init__(self, spool: BinaryIO) -> None:
+        self._spool = spool
+        self._ranges: dict[GroupId, list[tuple[int, int]]] = {}
+
+    def add(self, group: GroupId, entries: Sequence[Entry]) -> None:
+        if data := b"".join(msgspec.msgpack.encode((group, entry)) for entry in entries):
+            self._ranges.setdefault(group, []).append((self._spool.tell(), len(data)))
+            self._spool.write(data)
+
+    def discard(self, group: GroupId) -> None:
+        self._ranges.pop(group, None)
+
+    def copy_to(self, file: BinaryIO) -> None:
+        for group in sorted(self._ranges):
+            for offset, size in self._ranges[group]:
+                self._spool.seek(offset)
+                file.write(self._spool.read(size))
+
+
 def write(
     file: BinaryIO,
     groups: Iterable[GroupId],
     state: State,
     progress: Progress = silent,
     estimate: int = 0,
+    finish: Callable[[], Logs | None] = lambda: None,
 ) -> None:
-    """Write a backup of about `estimate` bytes to an empty, readable, seekable file. Errors of
-    `state` propagate."""
+    """Write a backup of about `estimate` bytes to an empty, readable, seekable file.
+
+    After the snapshots, `finish` returns the entries up to the cut, or None for format 1. Its
+    errors and those of `state` propagate.
+    """
     packer, advance = msgpack.Packer(), progress("saving", estimate)
-    file.write(MAGIC)
+    file.seek(_START)
     for group in groups:
         start = file.tell()
         for left in reversed(range(ATTEMPTS)):
@@ -62,7 +99,14 @@ def write(
                 advance(start - file.tell())
                 file.seek(start)
                 file.truncate()
-    file.write(_digest(file, file.tell(), progress))
+    if (logs := finish()) is not None:
+        offset = file.tell()
+        logs.copy_to(file)
+        file.write(_OFFSET.pack(offset))
+    size = file.tell()
+    file.seek(0)
+    file.write(_FIRST_LINE % (WITHOUT_CUT if logs is None else VERSION))
+    file.write(_digest(file, size, progress))
 
 
 def is_backup(path: Path) -> bool:
@@ -84,7 +128,7 @@ def check(path: Path, progress: Progress = silent) -> str:
     size, version = _size(path), _version(path)
     if version is not None and version > VERSION:
         raise UnknownFormat(version_mismatch(path, version, VERSION))
-    if size < len(MAGIC) or version is None:
+    if size < _START or version is None:
         raise DamagedBackup("it is not a backup, or is truncated or compressed")
     with open(path, "rb") as file:
         digest = _digest(file, size, progress)
@@ -93,15 +137,48 @@ def check(path: Path, progress: Progress = silent) -> str:
     return digest.hex()
 
 
-def read(path: Path, advance: Advance = lambda size: None) -> Iterator[tuple[GroupId, bytes]]:
-    """The pieces of a backup that was checked, with their groups. Raises OSError."""
+def has_cut(file: BinaryIO) -> bool:
+    """Whether a backup that was checked is one cut through all groups. Raises OSError."""
+    file.seek(0)
+    return file.read(_START) != _FIRST_LINE % WITHOUT_CUT
+
+
+def read(file: BinaryIO, advance: Advance = lambda size: None) -> Iterator[tuple[GroupId, bytes]]:
+    """The snapshots' pieces in a backup that was checked, with their groups. Raises OSError."""
+    return _items(file, range(_START, _log_range(file).start), advance)
+
+
+def read_entries(
+    file: BinaryIO, advance: Advance = lambda size: None
+) -> Iterator[tuple[GroupId, Entry]]:
+    """Likewise, its entries. Raises `DamagedBackup`, OSError."""
+    for item in _items(file, _log_range(file), advance):
+        try:
+            yield msgspec.convert(item, tuple[GroupId, Entry])
+        except msgspec.ValidationError as error:
+            raise DamagedBackup(f"an entry cannot be read: {error}") from None
+
+
+def _log_range(file: BinaryIO) -> range:
+    """The offsets of the entries' bytes."""
+    end = file.seek(0, os.SEEK_END) - DIGEST_BYTES
+    if not has_cut(file):
+        return range(end, end)
+    end = file.seek(end - _OFFSET.size)
+    (start,) = _OFFSET.unpack(file.read(_OFFSET.size))
+    if not _START <= start <= end:
+        raise DamagedBackup("the offset of its entries is wrong")
+    return range(start, end)
+
+
+def _items(file: BinaryIO, offsets: range, advance: Advance) -> Iterator[Any]:
     unpacker = msgpack.Unpacker(max_buffer_size=2 * ITEM_BYTES_MAX)
-    with open(path, "rb") as file:
-        file.seek(len(MAGIC))
-        for block in _blocks(file, _size(path) - len(MAGIC)):
-            unpacker.feed(block)
-            advance(len(block))
-            yield from unpacker
+    for offset in offsets[::BLOCK_BYTES]:
+        file.seek(offset)  # A restore reads the snapshots and the entries in turns.
+        block = file.read(min(BLOCK_BYTES, offsets.stop - offset))
+        unpacker.feed(block)
+        advance(len(block))
+        yield from unpacker
 
 
 def _size(path: Path) -> int:

@@ -10,10 +10,11 @@ from __future__ import annotations
 import secrets
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from functools import partial
+from itertools import groupby, islice
 from operator import itemgetter
 from pathlib import Path
-from typing import TypeAlias
+from typing import BinaryIO, TypeAlias
 
 import msgspec
 
@@ -58,7 +59,7 @@ from .disk import FileDisk
 from .jump import Jump
 from .log import Log
 from .progress import Progress, silent
-from .saved_bodies import NewBodies, PieceJoiner
+from .saved_bodies import NewBodies, PieceJoiner, replay
 from .snapshots import SnapshotStore, new_digest
 from .verify import BackupReport, verify_backup
 
@@ -106,23 +107,36 @@ def restore_backup(
     """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
     `PluginsDiffer`, `DiskError`, OSError."""
     found = verify_backup(path, progress)
-
-    def load(replicas: Replicas, bodies_of: BodiesOf) -> Iterator[tuple[Replica, int]]:
-        # Body files count twice, because they are read back.
-        advance = progress("restoring", found.size + found.body_bytes)
-        for group, pieces in groupby(backup.read(path, advance), itemgetter(0)):
-            replica, bodies = replicas.make(group), bodies_of(group)
-            header = restore(replica, (piece for _, piece in pieces), PieceJoiner(bodies.write).add)
-            bodies.keep(replica.body_files.live)
-            for file in replica.body_files.live.values():
-                if not bodies.is_intact(file):
-                    text = f"body file {file.number} of group {group} is missing or damaged"
-                    raise backup.DamagedBackup(text)
-                advance(file.size)
-            yield replica, header.term
-
-    create_cluster(directory, peers, found.configuration, load, without)
+    with open(path, "rb") as saved:
+        load = partial(load_backup, saved, found, progress=progress)
+        create_cluster(directory, peers, found.configuration, load, without)
     return found
+
+
+def load_backup(
+    saved: BinaryIO,
+    found: BackupReport,
+    replicas: Replicas,
+    bodies_of: BodiesOf,
+    progress: Progress = silent,
+) -> Iterator[tuple[Replica, int]]:
+    """The `Load` of a verified backup: each group's snapshot, and then its entries."""
+    # Body files count twice, because they are read back.
+    advance = progress("restoring", found.size + found.body_bytes)
+    entries = backup.read_entries(saved, advance)
+    for group, pieces in groupby(backup.read(saved, advance), itemgetter(0)):
+        replica, bodies = replicas.make(group), bodies_of(group)
+        header = restore(replica, (piece for _, piece in pieces), PieceJoiner(bodies.write).add)
+        for _, entry in islice(entries, found.ends[group] - header.index):
+            for file, data in replay(replica, entry):
+                bodies.write(file.number, data)
+        bodies.keep(replica.body_files.live)
+        for file in replica.body_files.live.values():
+            if not bodies.is_intact(file):
+                text = f"body file {file.number} of group {group} is missing or damaged"
+                raise backup.DamagedBackup(text)
+            advance(file.size)
+        yield replica, replica.term
 
 
 def create_cluster(

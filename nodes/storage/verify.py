@@ -14,12 +14,20 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
-from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
+from ...protocols.plugin import CONTROL
+from ...protocols.records import (
+    CONFIGURATION,
+    Configuration,
+    EntryRecord,
+    GroupId,
+    GroupState,
+    Snapshot,
+)
 from ...protocols.replica.body_files import BackupPiece
 from ...protocols.replica.snapshot import (
     BODIES,
@@ -104,16 +112,20 @@ class SnapshotReport(NamedTuple):
 
 
 class BackupReport(NamedTuple):
-    """A valid backup and the snapshot of each group."""
+    """A valid backup and the snapshot of each group. `ends` has each group's last index, with the
+    entries after its snapshot. `configuration` is group 0's at that index."""
 
     size: int
     digest: str
     groups: list[SnapshotReport]
+    ends: list[int]
+    has_cut: bool
+    configuration: Configuration
 
     @property
-    def configuration(self) -> Configuration:
-        """Group 0's configuration in the saved cluster."""
-        return _configuration(self.groups[0].header)
+    def entries(self) -> int:
+        """How many follow the snapshots."""
+        return sum(self.ends) - sum(group.header.index for group in self.groups)
 
     @property
     def external(self) -> bool:
@@ -135,6 +147,7 @@ class BackupReport(NamedTuple):
             "digest": self.digest,
             "body_files": self.body_files,
             "body_bytes": self.body_bytes,
+            "cut": self.ends if self.has_cut else None,
             "groups": [found.as_json() for found in self.groups],
         }
 
@@ -200,14 +213,29 @@ def verify_snapshot(path: Path) -> SnapshotReport:
 def verify_backup(path: Path, progress: Progress = silent) -> BackupReport:
     """Read the file of a backup. Raises `DamagedSnapshot`, OSError."""
     digest = backup.check(path, progress)
-    advance = progress("verifying", path.stat().st_size)
+    with open(path, "rb") as file:
+        return describe_backup(file, digest, progress)
+
+
+def describe_backup(file: BinaryIO, digest: str, progress: Progress = silent) -> BackupReport:
+    """Verify the contents of a backup whose digest is right."""
+    size = file.seek(0, os.SEEK_END)
+    advance = progress("verifying", size)
     groups = [
         _read_snapshot(group, (piece for _, piece in pieces))
-        for group, pieces in groupby(backup.read(path, advance), itemgetter(0))
+        for group, pieces in groupby(backup.read(file, advance), itemgetter(0))
     ]
     if not groups or [found.header.group for found in groups] != list(range(len(groups))):
         raise backup.DamagedBackup("groups are missing")
-    return BackupReport(path.stat().st_size, digest, groups)
+    ends, configuration = [found.header.index for found in groups], _configuration(groups[0].header)
+    previous = CONTROL
+    for group, entry in backup.read_entries(file, advance):
+        if not previous <= group < len(groups) or entry.index != ends[group] + 1:
+            raise backup.DamagedBackup(f"entry {entry.index} of group {group} is out of order")
+        previous, ends[group] = group, entry.index
+        if group == CONTROL and entry.kind == CONFIGURATION:
+            configuration = msgspec.msgpack.decode(entry.payload, type=Configuration)
+    return BackupReport(size, digest, groups, ends, backup.has_cut(file), configuration)
 
 
 def _read_snapshot(group: GroupId, blocks: Iterable[bytes]) -> SnapshotReport:

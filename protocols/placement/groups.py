@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
-from ..plugin import Failure, GroupId, NodeId
-from ..records import Configuration, Member
+from ..plugin import ClientId, Failure, GroupId, NodeId
+from ..records import Configuration, Entry, Member
 from ..versions import Stage
 
 
 class Groups(Protocol):
     """Implemented and documented by `raft.hosted_groups.HostedGroups`."""
+
+    heartbeat_s: float
 
     def held(self) -> list[GroupId]: ...
     def current(self) -> bool: ...
@@ -46,3 +48,14 @@ class Groups(Protocol):
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool: ...
     def stop(self, failure: Failure) -> None: ...
     def state(self, group: GroupId, external: Iterable[bytes]) -> Iterator[bytes]: ...
+    def commit_positions(self) -> list[tuple[GroupId, int, int]]: ...
+    def hold_commits(self, holds: bool) -> None: ...
+    def forget_idle_readers(self) -> None: ...
+    def read_log(
+        self,
+        group: GroupId,
+        client: ClientId,
+        after: int,
+        last: int,
+        done: Callable[[Sequence[Entry] | Failure, int], None],
+    ) -> None: ...

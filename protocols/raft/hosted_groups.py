@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-from ..plugin import CONTROL, Failure
+from ..plugin import CONTROL, ClientId, Failure
 from ..records import (
     Configuration,
     DropRecord,
@@ -25,6 +25,7 @@ from .consensus.state.group import Group, Role
 from .consensus.state.progress import NEVER
 from .consensus.state.turn import Turn
 from .joining.upgrades import Upgrades
+from .log_reads import LogReads, OnEntries
 from .snapshotting import compaction
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
@@ -41,6 +42,7 @@ class HostedGroups:
         snapshots: Snapshots,
         digests: Digests,
         upgrades: Upgrades,
+        log_reads: LogReads,
     ) -> None:
         self._turn = turn
         self._groups = groups
@@ -48,6 +50,8 @@ class HostedGroups:
         self._snapshots = snapshots
         self._digests = digests
         self._upgrades = upgrades
+        self._log_reads = log_reads
+        self.heartbeat_s = turn.settings.heartbeat_s
         self.may_lead = turn.application.may_lead
         self.dormant: dict[GroupId, GroupState] = {}
         self.avoids_leading: Callable[[NodeId], bool] = lambda _: False
@@ -126,11 +130,41 @@ class HostedGroups:
         """Stop this node with a fatal error."""
         self._turn.port.stop(failure)
 
-    # --- members --------------------------------------------------------------------------------
+    # --- backups ---
 
     def state(self, group: GroupId, external: Iterable[bytes]) -> Iterator[bytes]:
         """The group's applied state as a snapshot stream, with these chunks of external data."""
         return compaction.stream(self._groups[group], external)
+
+    def read_log(
+        self, group: GroupId, client: ClientId, after: int, last: int, done: OnEntries
+    ) -> None:
+        """Call it only after a read round has confirmed our leadership."""
+        self._log_reads.read(self._groups[group], client, after, last, done)
+
+    def forget_idle_readers(self) -> None:
+        self._log_reads.forget_idle()
+
+    def commit_positions(self) -> list[tuple[GroupId, int, int]]:
+        """The (group, term, commit index) of the groups that this node leads.
+
+        A new leader is left out until it commits, because its predecessor may have got further.
+        """
+        return [
+            (group.group, group.term, group.commit)
+            for group in self._groups.values()
+            if group.role is Role.LEADER and group.commit >= group.leading.first_of_term
+        ]
+
+    def hold_commits(self, holds: bool) -> None:
+        """Stop or resume committing in the groups that this node leads. Replication goes on."""
+        self._turn.holds_commits = holds
+        if not holds:
+            for group in self._turn.awake.values():
+                group.touch()
+                group.set_acknowledged(True)
+
+    # --- members --------------------------------------------------------------------------------
 
     def known(self) -> Mapping[NodeId, Member]:
         """The committed members of group 0. Uncommitted changes may still be undone."""

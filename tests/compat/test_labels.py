@@ -32,7 +32,7 @@ LABELS = {
     "placement": """
         AddMember RemoveMember Changed HandOver HandingOver ListMembers MemberList DescribeRing
         Ring Found Place Report - ReadState StatePiece FinishUpgrade ReportBackup SetPlugin
-        - RecordLabels RecordDead - -
+        - RecordLabels RecordDead - - ReadLog LogPiece TakeCut Cut - - - -
     """,
     "queue": """
         Declare Configure Declared Put Stored Settle Settled Attend Attended - Await Awaited -

@@ -360,4 +360,4 @@ def test_a_newer_backup_is_not_called_damaged(command, tmp_path):
     )
     result = coterie("snapshot", command, "b", cwd=tmp_path)
     assert result.returncode == 65 and "is damaged" not in result.stderr
-    assert "version 12, but this release reads version 1" in result.stderr
+    assert "version 12, but this release reads version 2" in result.stderr

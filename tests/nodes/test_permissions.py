@@ -434,6 +434,10 @@ def test_a_backup_needs_its_rule_and_allows_nothing_else(node):
     node.log.clear()
     assert type(node.call("backup", placement.ReadState(1, 0))) is placement.StatePiece
     assert [(event, fields["user"]) for event, fields in node.log] == [("admin", "backup")]
+    for _ in range(2):
+        assert type(node.call("backup", placement.ReadLog(1))) is placement.LogPiece
+    assert type(node.call("backup", placement.TakeCut())) is placement.Cut
+    assert [fields["action"] for _, fields in node.log] == ["ReadState", "ReadLog", "TakeCut"]
     for kind in REQUESTS:
         if PERMISSIONS[kind] not in (ANY_USER, CURRENT_USER, SAVE_BACKUP):
             assert denied(node.call("backup", about(kind, "open"))), kind
@@ -444,7 +448,8 @@ def test_the_rules_of_a_plugin_named_backup_allow_no_backup():
     plugin.name = "backup"
     node = Node(plugin)
     node.add("user", "backup:*:write")
-    assert denied(node.call("user", placement.ReadState(1, 0)))
+    for request in (placement.ReadState(1, 0), placement.ReadLog(1), placement.TakeCut()):
+        assert denied(node.call("user", request))
 
 
 @pytest.mark.parametrize(

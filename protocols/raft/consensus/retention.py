@@ -1,7 +1,8 @@
 """Keeps on the leader's disk what a follower needs to finish a catch-up from a snapshot.
 
 That is the snapshot in transfer, and then the entries after it. If compaction removed either, a
-follower on a slow link would start over for ever. The WAL bounds what it keeps.
+follower on a slow link would start over for ever. A backup needs entries in the same way. The WAL
+bounds what it keeps.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Retention:
         """Tell the disk of any change. A dead follower retains nothing."""
         turn = self._turn
         oldest_beat = turn.beat - turn.settings.transfer_silence_s / turn.settings.heartbeat_s
-        retained = []
+        retained = [Retained(group, index) for group, index in sorted(turn.backed_up.items())]
         for peer, group in list(self.followers.items()):
             ours = self._groups.get(group.group) is group and group.peers.get(peer.node) is peer
             if not ours or peer.match >= group.log.base:

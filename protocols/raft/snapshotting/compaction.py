@@ -17,13 +17,14 @@ def trim(group: Group, tail_bytes: int) -> None:
 
 
 def trim_replicated(group: Group, tail_bytes: int) -> None:
-    """Evict what all peers have, or the logs would grow for hours and hold each value twice.
+    """Evict what all peers and backups have, or the logs would grow and hold each value twice.
 
     A silent peer holds nothing back, because it can catch up from disk.
     """
     is_recent = group.turn.is_recent
     matches = [peer.match for peer in group.peers.values() if is_recent(peer.last_contact_beat)]
-    _trim(group, tail_bytes, min([group.disk.index, *matches]))
+    backed_up = group.turn.backed_up.get(group.group, group.disk.index)
+    _trim(group, tail_bytes, min([group.disk.index, backed_up, *matches]))
 
 
 def _trim(group: Group, tail_bytes: int, limit: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from io import BytesIO
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -56,7 +57,7 @@ def test_a_backup_reads_back_without_its_empty_pieces(tmp_path: Path) -> None:
     assert len(backup.check(path)) == 32
     read = {
         group: [piece for _, piece in pieces]
-        for group, pieces in groupby(backup.read(path), itemgetter(0))
+        for group, pieces in groupby(backup.read(BytesIO(path.read_bytes())), itemgetter(0))
     }
     assert read == {0: [b"zero"], 2: PIECES[2]}
 

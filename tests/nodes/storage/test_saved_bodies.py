@@ -105,6 +105,25 @@ def nodes(backlog, tmp_path):
     return sorted((tmp_path / "old").iterdir())
 
 
+def test_a_backups_entries_create_and_delete_body_files(backlog, tmp_path):
+    with open(backlog.save(tmp_path / "states"), "rb") as file:
+        states = list(backup.read(file))
+    backlog.seal("third")
+    backlog.partition.one("queue", Purge("first"))
+    with open(tmp_path / "backup", "w+b") as file, open(tmp_path / "spool", "w+b") as spool:
+        logs = backup.Logs(spool)
+        logs.add(1, backlog.partition.log[backlog.saved :])
+        backup.write(
+            file,
+            range(2),
+            lambda group: (piece for of, piece in states if of == group),
+            finish=lambda: logs,
+        )
+    restore_backup(tmp_path / "backup", tmp_path / "new", PEERS[:1])
+    restored = [path.read_bytes() for path in files(tmp_path / "new/node1")]
+    assert restored == list(backlog.files.values())[1:]
+
+
 def files(node):
     return sorted(node.glob("bodies/*"), key=lambda path: int(path.name.split("-")[1]))
 

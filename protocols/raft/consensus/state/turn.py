@@ -96,6 +96,10 @@ class Turn(Generic[G]):
         """The entries that may be in flight to one node. A small machine lowers it."""
         self._inflight: dict[NodeId, BytesInFlight] = {}
         self.disk_reads: dict[DiskRead, int] = {}
+        self.holds_commits = False
+        """While it is set, no leader on this node raises its commit index (`placement/cuts.py`)."""
+        self.backed_up: dict[GroupId, int] = {}
+        """By group, the index after which a backup still needs the entries (`log_reads.py`)."""
         self.restarted = False
         self.accepts_transfers = True
         self.leading = 0

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -74,6 +77,34 @@ def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) ->
         cache = client.cache("users")
         assert dict(cache.items()) == {f"user {n}": b"v" * 10_000 for n in range(200)}
         assert new.add_node() == 3, "its members change like any other's"
+
+
+def test_a_backup_that_has_a_write_has_those_that_returned_before_it(tmp_path: Path) -> None:
+    data, file, names = tmp_path / "data", tmp_path / "backup", [f"q{n}" for n in range(8)]
+    stop = threading.Event()
+
+    def write(client: coterie.Client) -> None:
+        for number, queue in enumerate(itertools.cycle(map(client.queue, names))):
+            queue.put(b"%d" % number)
+            if stop.wait(0.002):
+                return
+
+    with new_cluster(3, partitions=4) as old, old.client() as client:
+        client.cache("pages").set_many({str(n): bytes(100_000) for n in range(100)})
+        with ThreadPoolExecutor(1) as pool:
+            writing = pool.submit(write, client)
+            try:
+                endpoints = ",".join(old.endpoints)
+                saved = command("snapshot", "save", file, "--endpoints", endpoints, cwd=tmp_path)
+            finally:
+                stop.set()
+            writing.result()
+    assert (saved.returncode, saved.stderr) == (0, "")
+    options = ("--data", data, "--nodes", 1, "--port", free_base())
+    assert not command("snapshot", "restore", file, *options, cwd=tmp_path).returncode
+    with new_cluster(1, data_dir=data) as new, new.client(timeout=WAIT_S) as client:
+        counts = [client.queue(name).stats()["put"] for name in names]
+    assert counts == sorted(counts, reverse=True) and 0 < counts[0] <= counts[-1] + 1
 
 
 @pytest.mark.parametrize("verb", ["verify", "restore"])
