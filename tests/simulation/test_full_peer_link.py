@@ -105,6 +105,17 @@ def test_a_full_link_changes_no_leader():
         assert links.network.counts["bypassed"] == bypassed > 0
 
 
+def test_a_backup_finds_its_cut_on_full_links():
+    with full_links() as links:
+        links.write(200_000, count=4)
+        links.run(1)
+        cuts, began = links.sim.cluster.checker.cuts, links.sim.scheduler.now
+        turn = cuts.turn
+        with contextlib.suppress(Busy):
+            cuts.check(links.sim.backups.cut(), turn)
+        assert links.sim.scheduler.now < began + 1 and not links.is_drained()
+
+
 @pytest.mark.slow
 def test_a_session_outlasts_a_long_backlog():
     with full_links() as links:

@@ -32,6 +32,7 @@ from coterie.protocols.replica.commands import Window
 
 from support import (
     safeguards_api,
+    safeguards_backup,
     safeguards_cache,
     safeguards_disk,
     safeguards_link,
@@ -44,6 +45,7 @@ from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
 PARTS = (
     safeguards_api,
+    safeguards_backup,
     safeguards_cache,
     safeguards_disk,
     safeguards_link,

@@ -30,6 +30,8 @@ PATHS = {
     "snapshot_resumed": "a snapshot transfer went on under another leader",
     "snapshot_interrupted": "a transfer broke after its receiver had freed the old state",
     "state_reloaded": "a replica that had freed its state loaded it from its own disk again",
+    "backup_with_entries": "a backup had entries between its snapshots and its cut",
+    "backup_through_failover": "a backup succeeded although a leader changed meanwhile",
     "move_waited_for_room": "a partition waited, because its new node had no room",
     "memory_refusal": "a call failed, because a replica was short of memory",
     "request_reserved": "a client reserved a node's memory for a request",

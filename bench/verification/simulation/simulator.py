@@ -16,6 +16,7 @@ import msgspec
 
 from ....protocols.plugin import CONTROL, Plugin
 from ....protocols.raft.plugin import Raft
+from . import backups
 from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
 from .checkers.takeovers import TakeoverChecker
@@ -135,6 +136,7 @@ class Simulation:
         self.users = Users(cluster) if deployment.users else None
         self.upgrade = RollingUpgrade(cluster, self.checkers.reached)
         self.plugin_changes = PluginChanges(cluster, self.checkers.reached)
+        self.backups = backups.Backups(cluster, self.checkers.reached)
         self._paths = NodePaths(cluster, self.checkers.reached)
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
         self.zones = Zones(self.faults, self.checkers.reached) if scenario.has_zones else None
@@ -155,6 +157,8 @@ class Simulation:
                 self._settled_s = self.scheduler.now - self.faults.end_s
                 self.verify()
                 self._check_steady_load()
+                if self.scenario.has_backups:
+                    self.backups.save()  # Without faults, it must succeed.
         except Exception as error:
             cause = (
                 str(error) if isinstance(error, Violation) else f"{type(error).__name__}: {error}"
@@ -230,7 +234,9 @@ class Simulation:
         if self.cluster.store is not None:
             self.cluster.store.start()
         while self.scheduler.now < self.faults.end_s:
-            self.scheduler.run_until(self.faults.end_s)
+            (self.backups if self.scenario.has_backups else self.scheduler).run_until(
+                self.faults.end_s
+            )
 
     def _converge(self) -> None:
         self.trace.note("phase", "run", "the faults stop")
@@ -271,6 +277,8 @@ class Simulation:
             node.receive(sender, frame)
         elif to == self.operator.name:
             self.operator.receive(frame)
+        elif to == backups.NAME:
+            self.backups.receive(frame)
         elif to == self.upgrade.operator.name:
             self.upgrade.operator.receive(frame)
         elif to == self.plugin_changes.operator.name:

@@ -38,6 +38,7 @@ from .....protocols.versions import stage_of
 from ..counter import Visitor
 from ..node import SimulatedNode, is_loaded
 from ..violation import Violation
+from .cut import CutChecker
 from .elections import ElectionChecker, electorates, is_quorum
 from .real_time import RealTimeChecker
 from .shadow import Shadow, Slot, shadow_of
@@ -73,6 +74,7 @@ class RaftChecker:
         self.elections = 0
         self.rollbacks_reported = 0
         self.real_time = RealTimeChecker()
+        self.cuts = CutChecker(self.committed)
         self.check_every = 16
         self.on_effects: Callable[[Effects], None] = lambda _: None
         self._turns = 0
@@ -80,7 +82,7 @@ class RaftChecker:
         self._rollbacks = False
         self._before: dict[tuple[GroupId, int, int], bytes] = {}
         self._elections = ElectionChecker()
-        self._moments: dict[tuple[GroupId, int], tuple[int, int]] = {}
+        self.moments: dict[tuple[GroupId, int], tuple[int, int]] = {}
         self._states: dict[tuple[GroupId, int, str], bytes] = {}
         self.unruly_lives: list[int] = []
         """After these numbers of removals, the visitor's replicas may differ."""
@@ -157,6 +159,7 @@ class RaftChecker:
         for group, replica in engine.replicas.items():
             if replica.applied != applied.get(group, 0):
                 self._apply(node, view, group, replica)
+        self.cuts.on_turn_end(node, effects)
         self._turns += 1
         if self._turns % self.check_every == 0:
             self._check(node, view, engine)
@@ -270,7 +273,7 @@ class RaftChecker:
         if moment[0] < before[0] or moment[1] < before[1]:
             raise Violation(f"{node.name}: number, time {moment} after {before} in group {group}")
         view.moments[group] = moment
-        if self._moments.setdefault((group, applied), moment) != moment:
+        if self.moments.setdefault((group, applied), moment) != moment:
             raise Violation(f"{node.name}: number, time {moment} at entry {applied} of {group}")
         assert node.engine is not None
         if applied % CHECKPOINT == 0 and is_loaded(node.engine, group):
