@@ -37,7 +37,7 @@ from support.releases import (
 
 
 def releases_since(version):
-    """For tests that start processes. The gate has only the previous release."""
+    """For tests that start processes. Only the previous release can be a quick test."""
     releases = [
         pytest.param(one, marks=pytest.mark.slow if one != PREVIOUS else ())
         for one in RELEASES
@@ -78,6 +78,7 @@ def today(release, tmp_path):
     return installation
 
 
+@pytest.mark.slow
 @releases_since(1)
 def test_data_directory_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "embedded", tmp_path / "data")

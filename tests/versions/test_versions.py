@@ -30,7 +30,7 @@ def lowest_requirements(root):
 
 def test_the_adapters_and_the_redis_store_with_the_lowest_libraries(root, tmp_path):
     environment = Environment(tmp_path)
-    environment.install("--no-compile", "-e", ".", *lowest_requirements(root), *TOOLS.split())
+    environment.install("-e", ".", *lowest_requirements(root), *TOOLS.split())
     adapters = ["tests/adapters", "tests/contract/clients/contrib"]
     environment.run("pytest", "-m", "slow or not slow", "-k", "not slow or prefork", *adapters)
     environment.run("pytest", STORE, "-k", "model or pause or demoted or epoch")
