@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 import coterie
+from coterie.clients.runtime import wire_codec
 from coterie.protocols.coordination.messages import SetEvent
 from coterie.protocols.queue.messages import ConfigureSettings, DeclareSettings
 from coterie.protocols.versions import CLUSTER_VERSION, since
@@ -31,6 +32,8 @@ NEW_KINDS = (DeclareSettings, ConfigureSettings, SetEvent)
 
 def make_new(installation, monkeypatch):
     """Let the `NEW_KINDS` need the newest cluster version, here and in the installation."""
+    # A codec that an earlier test has built would not check them.
+    monkeypatch.setattr(wire_codec, "_shared", wire_codec._shared.__wrapped__)
     installation.customize("from coterie.protocols.versions import since")
     for kind in NEW_KINDS:
         monkeypatch.setattr(kind, "__since__", getattr(kind, "__since__", ()), raising=False)

@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 
+import coterie
 from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.mixed_nodes import Nodes
@@ -67,4 +68,6 @@ def test_an_upgraded_cluster_goes_on_without_its_plugin(old_source, tmp_path):
         assert nodes.processes[0].poll() is None
         nodes.kill(0)
         nodes.start(0, bare)
+        with coterie.Client(nodes.endpoints, timeout=90) as client:
+            client.lock("any").locked()  # returns once the node has replayed its log
         faulty.run("-c", CLIENT, *nodes.endpoints)

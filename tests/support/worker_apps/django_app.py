@@ -27,12 +27,13 @@ if "APP_OPTIONS" not in os.environ and not settings.configured:
 
 def as_task(job):
     """A task is found by its path, so each job gets a copy in this module."""
-    copy = types.FunctionType(job.__code__, job.__globals__, job.__name__, job.__defaults__)
+    copy = types.FunctionType(job.__code__, job.__globals__, None, job.__defaults__)
     copy.__module__ = __name__
     return tasks.task(copy)
 
 
-globals().update({job.__name__: as_task(job) for job in (*JOBS, *ASYNC_JOBS)})
+# taskiq changes the `__name__` of a function that it has registered in this process.
+globals().update({job.__code__.co_name: as_task(job) for job in (*JOBS, *ASYNC_JOBS)})
 
 
 def worker_commands(options):
