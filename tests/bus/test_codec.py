@@ -309,6 +309,7 @@ def test_bombs_cost_little_memory(bomb: bytes, kind: Kind) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", Kind)
 @settings(max_examples=600, deadline=None)
 @given(body=st.binary(max_size=200))
@@ -319,6 +320,7 @@ def test_only_malformed_escapes_random_bodies(kind: Kind, body: bytes) -> None:
         assert malformed.reason == "body"
 
 
+@pytest.mark.slow
 @settings(max_examples=2000, deadline=None)
 @given(
     golden=st.sampled_from([frame for frame, *_ in GOLDEN]),

@@ -50,6 +50,7 @@ def test_a_malformed_header_is_refused_with_its_reason(frame: bytes, reason: str
     assert caught.value.reason == reason
 
 
+@pytest.mark.slow
 @settings(max_examples=1000)
 @given(st.binary(max_size=40))
 def test_arbitrary_bytes_raise_only_malformed(frame: bytes) -> None:

@@ -23,6 +23,7 @@ def extract(release, directory):
     return directory / "node1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", OLDER)
 def test_an_older_directory_is_refused_until_it_was_confirmed(release, tmp_path):
     directory = extract(release, tmp_path)

@@ -98,6 +98,7 @@ def test_data_directory_is_recovered_with_all_data(today, release, tmp_path):
         today.application("check", cluster.endpoints, release)
 
 
+@pytest.mark.slow
 @releases_since(1)
 def test_recover_names_the_values_left_in_redis(today, release, tmp_path):
     old = extract(release, "redis", tmp_path / "old")
@@ -256,6 +257,7 @@ def test_a_plugins_removal_stays_in_force(today, release, source, tmp_path):
         today.run("-c", CALL_PLUGINS, *cluster.endpoints)
 
 
+@pytest.mark.slow
 @WITH_USERS
 def test_released_config_and_key_files_are_accepted(today, release, tmp_path):
     files = extract(release, "users", tmp_path / "old") / "init"

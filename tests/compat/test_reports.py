@@ -13,6 +13,7 @@ from support.recorded_reports import UNRELEASED, load, outputs
 from support.releases import PREVIOUS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [PREVIOUS, UNRELEASED])
 def test_the_output_for_a_release_is_as_recorded(release):
     scenes = load(release, "scenes")

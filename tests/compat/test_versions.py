@@ -353,6 +353,7 @@ def test_json_files_carry_a_version_and_a_newer_one_is_refused(tmp_path):
         load_layout(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["verify", "restore"])
 def test_a_newer_backup_is_not_called_damaged(command, tmp_path):
     (tmp_path / "b").write_bytes(

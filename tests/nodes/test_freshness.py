@@ -72,6 +72,7 @@ def test_an_unfit_follower_stops_within_a_second(note):
     assert cluster.watch(1.0, note)[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [is_append_to_n2, is_from_n2])
 @pytest.mark.parametrize("note", [None, "lock"], ids=["idle", "busy"])
 @pytest.mark.parametrize("before_s", [0.0, 0.3, 0.8, 3.0])

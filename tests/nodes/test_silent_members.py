@@ -343,6 +343,7 @@ def test_which_dead_members_a_wait_excuses(wait, before, after, plain, allowing)
     assert named.exit_code == 75 and "c has not come back" in named.output
 
 
+@pytest.mark.slow
 def test_a_wait_notes_the_members_while_a_partition_is_unavailable(wait):
     outage = replaced()
     for raft in rafts(outage):

@@ -8,6 +8,7 @@ from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.nodes.monitoring.reasons import Cause, Reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.slow)])
 def test_every_disk_is_replaced_and_nothing_is_lost(nodes):
     options = Options(3.0 * nodes, nodes, groups=3, faults="pause_client", replace_disks=True)

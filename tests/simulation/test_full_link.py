@@ -22,10 +22,12 @@ def test_reads_recover_from_a_stall():
     check("stall", near=0)
 
 
+@pytest.mark.slow
 def test_a_near_cache_recovers_from_a_stall():
     check("stall", near=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("near", [0, 1])
 def test_lost_responses_are_requested_again(near):
     check("cut", near)

@@ -154,6 +154,7 @@ def test_a_repeat_is_recognized_under_its_users_id():
     test_a_slow_put_crosses_each_link_once(users=True)
 
 
+@pytest.mark.slow
 def test_a_returning_follower_gets_each_entry_once():
     with full_links(seed=3) as links:  # The time varies from 6 to 16 s with the seed.
         follower = next(node for node in links.nodes.values() if not node.leads(0))

@@ -145,6 +145,7 @@ def test_a_home_without_values_does_not_wait_for_the_empty_chunk(monkeypatch):
     assert sender.is_behind(0, old.now())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.3, 0.85, 0.98, 1.05])
 def test_a_transfer_to_a_stopping_node_does_not_end_in_a_failover(monkeypatch, after_s):
     sim, old = with_values(monkeypatch, 100)

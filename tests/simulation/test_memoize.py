@@ -3,6 +3,8 @@
 import asyncio
 import random
 
+import pytest
+
 from coterie.bench.verification.simulation.host import SimulatedHost
 from coterie.bus.frame import Kind
 from coterie.protocols.records import CLUSTER_VERSION
@@ -14,6 +16,7 @@ async def read(database):
     return database["row"]
 
 
+@pytest.mark.slow
 def test_the_write_of_a_cancelled_call_does_not_follow_an_invalidation(request):
     fleet, database, held = Fleet(version=CLUSTER_VERSION), {"row": "outdated"}, []
     request.addfinalizer(fleet.clients.discard)

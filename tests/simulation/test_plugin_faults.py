@@ -202,6 +202,7 @@ def test_a_faulty_wait_state_leaves_the_session_alive(monkeypatch, broken):
 groups = pytest.mark.parametrize("group", [0, 1])
 
 
+@pytest.mark.slow
 @groups
 @pytest.mark.parametrize("way", ["is_overdue", "time_us", "on_read"])
 def test_an_item_expires_for_reads_and_never_returns(monkeypatch, group, way):

@@ -195,6 +195,7 @@ def test_dead_parked_consumers_get_nothing_and_delay_a_message_only_briefly():
     assert receivers[-1].result[0].delivery.deliveries == 1
 
 
+@pytest.mark.slow
 def test_a_parked_consumer_is_forgotten_when_it_leaves_or_dies():
     fleet, workers, receivers = parked(2)
     workers[0].after(0, workers[0].queues.cancel, receivers[0], workers[0].now())
@@ -251,6 +252,7 @@ def test_a_client_renews_its_session_consumers_and_topics_in_one_turn():
     assert len(turns) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ttl_s", "waits", "keepalives"), [(3, False, 32), (60, False, 2), (60, True, 8)]
 )
@@ -328,6 +330,7 @@ def test_a_client_whose_connection_closes_during_a_keepalive_soon_searches():
     fleet.until(lambda: fleet.requests["Locate"], 0.5)
 
 
+@pytest.mark.slow
 def test_a_crowd_of_parked_consumers_renews_less_often_and_is_remembered(monkeypatch):
     monkeypatch.setattr(parking, "CROWD", 1)
     fleet, workers, receivers = parked(5)

@@ -115,6 +115,7 @@ def test_a_write_received_after_a_pause_within_a_turn_gets_its_whole_ttl(sim):
     assert sim.counts() == (1, 0, 0)
 
 
+@pytest.mark.slow
 @outages
 @pytest.mark.parametrize("error_s", [DAY_S, -DAY_S])
 @pytest.mark.parametrize("victim", range(3))

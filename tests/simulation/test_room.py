@@ -8,6 +8,7 @@ from coterie.nodes.engine import capacity
 from coterie.protocols.placement.messages import Capacity, Size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replacement", [False, True])
 def test_a_node_without_room_is_healthy_unless_a_partition_needs_it(is_replacement, monkeypatch):
     monkeypatch.setattr(

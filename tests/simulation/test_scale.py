@@ -55,6 +55,7 @@ def test_30_nodes_with_96_partitions_converge_and_recover_from_a_crash():
     assert not any(node.health_problems() for node in sim.nodes.values())
 
 
+@pytest.mark.slow
 def test_leaders_are_even_after_a_node_joins():
     sim = started(3, 12)
     assert leaderships(sim) == {4: 3}

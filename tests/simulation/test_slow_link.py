@@ -121,6 +121,7 @@ def test_one_snapshot_suffices_if_the_link_is_faster_than_the_writes(settings):
     link.write_until(link.is_compact, 10)
 
 
+@pytest.mark.slow
 def test_the_log_is_bounded_if_the_link_is_slower_than_the_writes():
     link = SlowLink(0.2 * VALUE_BYTES / WRITE_S)
     for _ in range(130):
@@ -128,6 +129,7 @@ def test_the_log_is_bounded_if_the_link_is_slower_than_the_writes():
         assert link.segments() <= RETAINED_SEGMENTS + 2 * KEYS * VALUE_BYTES / SEGMENT_BYTES + 3
 
 
+@pytest.mark.slow
 def test_a_dead_follower_retains_nothing():
     link = SlowLink(VALUE_BYTES, transfer_silence_s=2.0)
     link.write_until(lambda: link.segments() > 3 * SEGMENTS_MAX)
@@ -135,6 +137,7 @@ def test_a_dead_follower_retains_nothing():
     link.write_until(link.is_compact, 15)
 
 
+@pytest.mark.slow
 def test_a_full_disk_retains_nothing():
     link = SlowLink(VALUE_BYTES)
     link.write_until(lambda: link.segments() > 3 * SEGMENTS_MAX)
@@ -144,6 +147,7 @@ def test_a_full_disk_retains_nothing():
     assert not link.leader.leads(1) and not link.leader.storage.log.retained
 
 
+@pytest.mark.slow
 def test_a_transfer_that_waits_for_its_turn_moves_to_the_newest_snapshot():
     link = SlowLink(VALUE_BYTES, incoming_snapshots=0)
     for _ in range(30):

@@ -37,6 +37,7 @@ def cut_off_a_node_that_knows_the_guest():
     assert run.users.allowed
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_learn_of_removals_serves_no_users(monkeypatch):
     cut_off_a_node_that_knows_the_guest()
     monkeypatch.setattr(freshness, "STALE_S", 1e9)

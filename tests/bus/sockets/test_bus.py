@@ -377,6 +377,7 @@ def test_nothing_hangs_in_ten_thousand_frames_both_ways() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_a_callers_own_sends_do_not_hide_a_response() -> None:
     """The answer comes while the client only sends: the send eats the edge of the descriptor."""
 
@@ -511,6 +512,7 @@ def test_a_large_frame_does_not_delay_the_small_ones_before_it() -> None:
     assert counts == [MESSAGE_FRAMES_MAX, MESSAGE_FRAMES_MAX, 1]
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_parts_disturb_nobody(foreign: zmq.Context[Any]) -> None:
     async def test() -> None:
         node, caller = Node(), Caller()
@@ -724,6 +726,7 @@ def test_a_node_may_go_while_what_it_published_is_unread() -> None:
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [publish_limit.BACKLOG_BYTES, 12 << 20])
 def test_a_subscriber_that_does_not_read_is_disconnected(foreign, share) -> None:
     async def test() -> None:

@@ -392,6 +392,7 @@ async def test_responses_that_libzmq_refuses_do_not_count_as_backlog(rig):
     assert rig.node.send_client(route, MIB)
 
 
+@pytest.mark.slow
 @linux
 @with_rig
 async def test_a_backlog_of_complete_messages_is_kept(rig):

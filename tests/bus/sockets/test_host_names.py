@@ -99,6 +99,7 @@ def test_a_fork_during_a_dns_outage_keeps_the_addresses_and_looks_up_again(hosts
     assert child.exitcode == 0
 
 
+@pytest.mark.slow
 def test_a_command_waits_for_its_first_address(hosts):
     hosts["late.test"] = ["127.0.0.1"]
     with NodeProbe() as probe, socket.create_server(("127.0.0.1", 0)) as server:

@@ -45,6 +45,7 @@ def sent(monkeypatch):
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize("near", [0, 1_000])
 def test_a_batch_takes_one_write_for_each_partition(client, other, name, sent, durable, near):

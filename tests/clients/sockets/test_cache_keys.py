@@ -31,6 +31,7 @@ def test_an_outage_after_a_deletion_is_indeterminate(cluster, name, deleted, err
         assert caught.type is error and (len(cache) < 1_001) == bool(deleted)
 
 
+@pytest.mark.slow
 def test_the_partitions_are_asked_together(cluster):
     with cluster.client() as client:
         cache = client.cache("asked together")

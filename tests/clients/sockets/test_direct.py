@@ -234,6 +234,7 @@ def test_a_grant_is_still_pushed_to_the_loop(client, cluster, name, intercept):
         lock.release()
 
 
+@pytest.mark.slow
 def test_threads_share_sequence_numbers_with_the_loop(client, name):
     def work(number):
         with client.lock(f"{name}/{number % 2}"):

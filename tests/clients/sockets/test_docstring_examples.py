@@ -105,6 +105,7 @@ def test_an_example_raises_only_what_it_says(public, scope, node):
             run(example, scope, node)
 
 
+@pytest.mark.slow
 def test_the_watch_example_prints_an_event(node):
     [example] = examples_of(coterie.LockEvent)
     with ThreadPoolExecutor() as pool, node.client() as client:

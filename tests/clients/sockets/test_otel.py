@@ -171,6 +171,7 @@ def test_ctrl_c_at_any_step_keeps_the_depth_of_a_traced_rlock(c, name, provider)
     assert step > 100
 
 
+@pytest.mark.slow
 def test_a_fast_worker_has_all_spans_of_each_message(jobs, spans):
     jobs.put_many([b"secret"] * 600)
     with jobs.consume(lambda message: None):

@@ -97,6 +97,7 @@ def test_a_read_loses_no_deadline(route, client, name):
     assert_no_deadline_is_lost(partial(client.cache(name).get, "k"))
 
 
+@pytest.mark.slow
 def test_a_reconnect_loses_no_deadline(client, name, monkeypatch):
     monkeypatch.setattr(direct, "PAUSE", 0)
     cache = client.cache(name)

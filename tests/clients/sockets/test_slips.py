@@ -204,6 +204,7 @@ def test_a_slip_is_refused_with_the_next_step(run, api, line):
     assert (TYPE_ERRORS | VALUE_ERRORS)[line] in str(raised.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", NEED_THE_ASYNC_CLIENT)
 def test_only_the_async_client_takes_a_coroutine_function(run, line):
     run("async", line)
@@ -211,6 +212,7 @@ def test_only_the_async_client_takes_a_coroutine_function(run, line):
         run("sync", line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["sync", "async"])
 @pytest.mark.parametrize("line", STILL_WORK)
 def test_an_unusual_argument_that_works_is_accepted(run, api, line):

@@ -111,6 +111,7 @@ def test_ctrl_c_leaves_no_permit_held(client, name):
     check_ctrl_c(client, semaphore, lambda: not semaphore.locked())
 
 
+@pytest.mark.slow
 def test_ctrl_c_keeps_the_depth_of_an_rlock(client, name):
     lock = client.rlock(name)
     with lock as grant, lock:
@@ -128,6 +129,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", HOLDERS)
 def test_ctrl_c_in_the_last_statement_skips_no_release(client, name, kind):
     lock = HOLDERS[kind](client, name)
@@ -215,6 +217,7 @@ def test_ctrl_c_leaves_no_message_leased(route, client, name):
     each_step(run)
 
 
+@pytest.mark.slow
 def test_close_can_be_repeated_after_ctrl_c(cluster, watcher, name):
     def run(step):
         client = cluster.client(session_ttl=600)

@@ -33,6 +33,7 @@ def test_clients_and_commands_follow_the_majority(cluster, lone, client, name):
                 assert len({report["cluster"] for report in admin.described().values()}) == 1
 
 
+@pytest.mark.slow
 def test_closed_ports_are_not_waited_for(lone, name, monkeypatch):
     results, is_final = [], Votes.is_final
     monkeypatch.setattr(Votes, "is_final", lambda *a: results.append(is_final(*a)) or results[-1])

@@ -29,6 +29,7 @@ show()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [20, 400, 2_000])
 def test_deleted_values_stay_resident_but_are_not_in_use(size):
     output = subprocess.check_output([sys.executable, "-c", PROGRAM.format(size=size)], text=True)

@@ -3,6 +3,8 @@
 import os
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from support.clusters import new_cluster
 from support.http_client import http_request
 
@@ -28,6 +30,7 @@ sys.addaudithook(on_event)
 """
 
 
+@pytest.mark.slow
 def test_a_node_serves_while_it_imports_the_gateway(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HOOK)
     (tmp_path / "on_loop").touch()

@@ -81,6 +81,7 @@ def response_within(connection: socket.socket) -> Reply:
     return Reply(int(head.split(b" ")[1]), {}, body)
 
 
+@pytest.mark.slow
 def test_idle_connections_do_no_harm(node: str) -> None:
     wanted = 10_000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -6,6 +6,8 @@ import asyncio
 import json
 from typing import Any
 
+import pytest
+
 import coterie
 from coterie.nodes.gateway.cluster import Cluster
 from coterie.nodes.gateway.http import paths
@@ -30,6 +32,7 @@ def receive(url: str, name: str, **body: Any) -> list[dict[str, Any]]:
     return messages
 
 
+@pytest.mark.slow
 def test_an_ack_is_remembered_though_its_caller_hung_up(
     cluster: coterie.LocalCluster, nodes: list[str], name: str
 ) -> None:

@@ -31,6 +31,7 @@ def request(method, path, body=None, **headers):
     return send
 
 
+@pytest.mark.slow
 def test_a_put_that_lost_a_race_at_first_is_written_once(cluster, nodes, client, name, monkeypatch):
     cache, send = client.cache(name), request("PUT", f"/cache/{name}/a", b"mine")
     cache["a"] = b"written after the gateway's read"

@@ -104,6 +104,7 @@ def test_a_denied_client_recovers_once_its_file_is_corrected(secure, tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
     """Other clients in this process are told apart by their contexts."""
     monkeypatch.setattr(driver, "shared", SharedContext())

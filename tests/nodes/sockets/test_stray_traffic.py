@@ -69,6 +69,7 @@ def test_fuzzed_connections_disturb_no_client(node, admin, seeds):
     assert "Traceback" not in (node.data_dir / "node1.log").read_text()
 
 
+@pytest.mark.slow
 def test_a_client_that_is_given_the_http_port_says_so(node):
     endpoint = node.http[0].replace("http:", "tcp:")
     with coterie.Client(endpoint, keys=node.keys) as client:

@@ -16,6 +16,7 @@ from support.fixtures import certificate_files  # noqa: F401
 SIZE = 32 * 2**20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "unsent_max"), [(1, 10 * SIZE), (10, SIZE)])
 @pytest.mark.parametrize("secure", [False, True])
 def test_the_oldest_unread_response_is_dropped_at_a_limit(limit, unsent_max, secure, tls):

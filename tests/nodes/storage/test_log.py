@@ -76,6 +76,7 @@ def histories(draw: st.DrawFn) -> list[list[Record]]:
     return batches
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(histories(), st.sampled_from(["fsync", "relaxed"]), st.integers(0, 8))
 def test_a_log_holds_what_a_dict_holds(batches: list[list[Record]], mode: Mode, at: int) -> None:
@@ -95,6 +96,7 @@ def test_a_log_holds_what_a_dict_holds(batches: list[list[Record]], mode: Mode, 
     assert not log.unclean
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(histories(), st.randoms(use_true_random=False))
 def test_a_crash_in_any_write_loses_at_most_that_write(

@@ -267,6 +267,7 @@ STEPS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 120))
 @example(880, 57)  # a group's only record is a drop, and its segment is deleted

@@ -97,6 +97,7 @@ def test_a_log_is_not_shrunk_at_the_cost_of_larger_snapshots() -> None:
     assert not log.oversized
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["fsync", "relaxed"])
 def test_a_crash_at_any_step_loses_nothing(mode: Mode) -> None:
     for seed in range(60):

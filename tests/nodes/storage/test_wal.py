@@ -129,6 +129,7 @@ def test_batches_go_up_to_the_last_byte_of_a_segment() -> None:
         assert size == 1024 or not Written(size - 512).segment.fits(len(payload))
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_is_noticed_or_harmless() -> None:
     for log in (small_log(), small_log(1536)):  # in one segment, and in two
         for file, data in enumerate(log.files):
@@ -143,6 +144,7 @@ def test_every_flipped_bit_is_noticed_or_harmless() -> None:
                 assert records(found) == log.batches, f"bit {bit} of byte {at} in {file + 1}"
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_of_a_relaxed_log_is_noticed_or_harmless() -> None:
     log = Written(2048, relaxed=True)
     for number in range(1, 4):
@@ -213,6 +215,7 @@ def lose(log: Written, lost: Sequence[tuple[int, int]]) -> list[bytearray]:
     return files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", [b"\0", b"x", b"\x9d", b"\xb7"])
 def test_any_lost_sectors_of_the_last_batch_are_a_torn_write(filler: bytes) -> None:
     """At every alignment of the batch to the sectors."""

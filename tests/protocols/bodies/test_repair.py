@@ -88,6 +88,7 @@ def lose_many(cluster: Cluster) -> dict[FileName, bytes]:
     return copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [False, True])
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_one_of_many_missing_files_is_noticed_soon_after_a_slow_copy(

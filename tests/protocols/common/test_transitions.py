@@ -8,6 +8,8 @@ import random
 from contextlib import contextmanager
 from functools import partial
 
+import pytest
+
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher import states as holder_states
@@ -215,6 +217,7 @@ def walk_message(rng):
             yield before.name, "TTL ends" if ttl_ended else name, state().name
 
 
+@pytest.mark.slow
 def test_message_follows_its_table():
     rng, seen = random.Random(1), set()
     compare(message_states.TRANSITIONS, seen, lambda: seen.update(walk_message(rng)))
@@ -307,6 +310,7 @@ def walk_holders(rng, recorder):
     walk.run([*walk.common_actions(), evict, refuse, refuse])
 
 
+@pytest.mark.slow
 def test_mesi_holder_follows_its_table(monkeypatch):
     rng, recorder = random.Random(1), Recorder(outermost=True)
     events = {
@@ -351,6 +355,7 @@ def walk_home(rng, recorder):
     leave("1")
 
 
+@pytest.mark.slow
 def test_mesi_home_follows_its_table(monkeypatch):
     rng, recorder = random.Random(1), Recorder()
     events = {

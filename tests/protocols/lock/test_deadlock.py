@@ -183,6 +183,7 @@ def entangle(env: Harness, kind: str, place: int, follower: int) -> Callable[[in
     return upgrade
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("kind", ["held", "shared", "earlier", "upgrade", "mixed"])
 def test_a_cycle_is_found_whatever_kinds_of_wait_form_it(

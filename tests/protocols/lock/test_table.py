@@ -550,6 +550,7 @@ def test_the_graph_has_holders_and_the_nearest_wait_before(
     assert len(query(group, Graph()).edges) == 2
 
 
+@pytest.mark.slow
 def test_ten_thousand_grants_and_waits_fit_in_30_mib(group: ControlGroup) -> None:
     sessions = [group.open(client) for client in range(1, 101)]
     table = group.locks

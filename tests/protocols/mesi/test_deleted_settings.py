@@ -148,6 +148,7 @@ def test_a_restored_cluster_takes_settings_in_its_first_terms(cluster):
     assert cluster.settings("c") == [VOLATILE] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_partitions_agree_despite_races_late_messages_and_failovers(seed):
     source, cluster, seen = random.Random(seed), SettingsCluster(), []

@@ -58,6 +58,7 @@ def bytes_per_key(*ttls_us):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttls_us", [(1,), (0, 1), (1, 2)], ids=["new", "added", "renewed"])
 def test_a_ttl_takes_about_what_it_is_charged(ttls_us):
     assert bytes_per_key(*ttls_us) - bytes_per_key(0) < 1.5 * DEADLINE_BYTES

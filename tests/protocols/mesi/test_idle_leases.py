@@ -348,6 +348,7 @@ def read_at(times):
     return hits, renewed_at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period_s", [0.3, 0.5, 0.7, 0.9, 1.02])
 def test_a_reader_that_sleeps_for_up_to_a_second_between_reads_hits(period_s):
     for phase in range(20):

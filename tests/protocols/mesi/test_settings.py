@@ -217,6 +217,7 @@ def test_a_write_is_kept_when_a_late_declaration_races_with_the_repair():
     assert cluster.call(2, Size("c")).count == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
     source, cluster = random.Random(seed), SettingsCluster()

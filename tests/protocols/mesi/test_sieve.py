@@ -52,6 +52,7 @@ def read(lru: LruCache, lease: Lease, name: Name) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capacity", [1, 2, 5, 20])
 def test_sieve_matches_the_algorithm_in_its_paper(capacity: int) -> None:
     source, lease = random.Random(capacity), Lease(1, 1, 1, FOREVER)

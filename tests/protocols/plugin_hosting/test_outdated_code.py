@@ -66,6 +66,7 @@ def test_a_member_that_was_only_paused_is_named():
     assert outdated(cluster) == ["n0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", [0, 1])
 def test_no_node_of_a_rollout_or_a_rollback_is_outdated(group):
     cluster = Engines(code(group=group, apply=picky), repair_s=2.0)

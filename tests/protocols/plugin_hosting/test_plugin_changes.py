@@ -241,6 +241,7 @@ def test_a_removal_ends_waiting_calls():
     assert cluster.call("demo", 1, Wait()).code is Code.UNSUPPORTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wiped", [False, True])
 def test_a_node_without_the_plugin_loses_nothing(wiped):
     cluster = Engines(Demo, snapshot_operations=1, digest_operations=1)

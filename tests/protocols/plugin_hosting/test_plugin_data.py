@@ -170,6 +170,7 @@ def test_a_transient_exception_has_a_second_try_and_fails_no_call():
         assert sell(cluster, 0) == Sold(total)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0, 61])
 def test_a_plugin_stops_if_it_raises_again_soon_after_each_second_try(pause_s):
     cluster = Engines(code(), nodes=("n0",))

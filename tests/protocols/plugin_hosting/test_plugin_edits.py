@@ -34,6 +34,7 @@ from support.sales_plugin import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "group", "version"),
     [(limited, 1, 1), (limited, 0, 2), (capped, 1, 2), (miscounted, 1, 1), (raising, 0, 1)],
@@ -252,6 +253,7 @@ def test_which_results_count_as_equal(old, new, is_same):
     assert not follower.unchecked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("main", "edited"), [("shop", "shop"), ("shop/__init__", "shop/a/rules")])
 def test_a_fingerprint_covers_the_whole_package(tmp_path, monkeypatch, main, edited):
     (tmp_path / edited).parent.mkdir(parents=True, exist_ok=True)

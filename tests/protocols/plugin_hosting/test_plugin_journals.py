@@ -47,6 +47,7 @@ def health(cluster):
     return {n: one.code for n in reasons for one in reasons[n] if one.code.startswith("plugin")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_base", [False, True])
 def test_a_fix_recovers_state_responses_and_keys_from_snapshots_alone(has_base):
     cluster, key = Engines(code(apply=picky)), (bytes(16), 0)
@@ -122,6 +123,7 @@ def test_cancels_and_ended_sessions_reach_the_fix_and_later_sessions_fill_no_jou
     assert sell(cluster, 0, 0) == Sold(1 + 3 + 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plugins", [[], [code(b"new", apply=raising)]])
 def test_a_journal_stays_bounded_while_the_others_serve(plugins):
     cluster = Engines(code(), journal_bytes=1_000)
@@ -135,6 +137,7 @@ def test_a_journal_stays_bounded_while_the_others_serve(plugins):
     assert cluster.machine("n2").total == 100
 
 
+@pytest.mark.slow
 def test_a_plugin_that_cannot_be_saved_stops_when_its_journal_is_full():
     cluster = Engines(code(snapshot=lambda _: {}[1]), journal_bytes=1_000)
     save(cluster)
@@ -295,6 +298,7 @@ def test_only_built_in_state_stops_a_node():
     assert list(cluster.stops) == ["n0"]
 
 
+@pytest.mark.slow
 def test_a_bad_rollout_is_unhealthy_until_no_node_serves():
     cluster = Engines(code())
     sell(cluster, 8)

@@ -68,6 +68,7 @@ def test_nothing_else_can_set_a_state():
         Engines(code()).guest("n2").state = STOPPED
 
 
+@pytest.mark.slow
 def test_a_missing_plugin_stays_so_through_snapshots_and_resyncs():
     cluster = Engines(code(), journal_bytes=500)
     cluster.restart(nodes=["n2"])

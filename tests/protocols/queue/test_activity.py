@@ -74,6 +74,7 @@ class Leader(Harness):
         self.request(Settle("q", (row,)), client=client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_the_workers_match_a_model(seed):
     env, rng = Leader(max_deliveries=1000), random.Random(seed)

@@ -163,6 +163,7 @@ def test_one_old_message_does_not_pin_its_file(env: Leader) -> None:
 # Limits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, {"delay_us": 900 * SECOND})])
 def test_full_names_the_backlog_and_spares_short_queues(setting: str, row: dict[str, int]) -> None:
     env = Leader(memory_bytes=128 * KIB)
@@ -173,6 +174,7 @@ def test_full_names_the_backlog_and_spares_short_queues(setting: str, row: dict[
     assert env.put(b"hello", name="short").ids
 
 
+@pytest.mark.slow
 def test_many_short_queues_leave_room_for_an_empty_one() -> None:
     """Together they exceed the reserve, but they were there before the backlog."""
     env = Leader()
@@ -184,6 +186,7 @@ def test_many_short_queues_leave_room_for_an_empty_one() -> None:
     assert env.put(b"hello", name="short").ids
 
 
+@pytest.mark.slow
 def test_short_queues_together_stay_within_the_limit() -> None:
     env = Leader()
     env.plugin.quotas.disk_bytes = 128 * KIB
@@ -252,6 +255,7 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_even_behind_its_backlo
     assert env.received() == [b"poison"]
 
 
+@pytest.mark.slow
 def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "RATION_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)

@@ -47,6 +47,7 @@ def filled(kind):
     return partition
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*OPTIONS, *REASONS])
 def test_every_chunk_leaves_a_whole_state(kind, monkeypatch):
     """So no step at the end has to sort, or to hold a second copy."""
@@ -69,6 +70,7 @@ def test_every_chunk_leaves_a_whole_state(kind, monkeypatch):
     assert copy.footprint() < 1.05 * original.footprint()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["delayed", "ttl", "dead", "dead with notes"])
 def test_most_records_are_added_as_whole_pages(kind, monkeypatch):
     partition, added = filled(kind), []

@@ -154,6 +154,7 @@ def bury(partition, reasons):
     return ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("discard", [False, True])
 def test_a_selection_by_cause_works_in_steps_and_ends_with_its_last_letter(partition, discard):
     partition.lease()
@@ -213,6 +214,7 @@ def test_cursors_and_selections_are_checked():
     assert all(CHECKS[type(request)](request) for request in (*bad, Peek("q", newest=-1)))
 
 
+@pytest.mark.slow
 def test_the_estimate_covers_the_memory_of_causes(partition):
     partition.put(*[b""] * 999)
     partition.moment.cluster_version = 5

@@ -54,6 +54,7 @@ def history_digest(seeds):
     return digest.hexdigest()
 
 
+@pytest.mark.slow
 def test_results_and_snapshots_are_those_of_the_release():
     assert history_digest(40) == RELEASED_DIGEST
 

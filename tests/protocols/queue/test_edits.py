@@ -162,6 +162,7 @@ def test_find_tells_each_state(partition):
     assert find(partition, id=ready + 1) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_any_message_of_a_backlog_can_be_found_cancelled_or_moved(partition, seed):
     source, waiting, moved = random.Random(seed), {}, []
@@ -229,6 +230,7 @@ def test_a_listing_continues_after_a_message_that_was_moved(partition):
     assert [one.id for one in rest.messages] == [ids[2], ids[0], ids[1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["", "tenant"])
 def test_a_delayed_message_with_a_key_takes_at_most_150_bytes(partition, group):
     source, count = random.Random(1), 4_000

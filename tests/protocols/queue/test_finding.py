@@ -10,6 +10,7 @@ from support.queue_history import History
 from support.queue_partition import Partition
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_only_absent_messages_are_left_out(seed):
     history, left_out = History(seed, 8), 0

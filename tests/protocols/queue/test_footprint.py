@@ -95,6 +95,7 @@ def traced():
     tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_a_queue_with_one_message_is_small_on_its_leader(monkeypatch, traced):
     env = Tenants(2_000, monkeypatch)
     env.declare()
@@ -103,6 +104,7 @@ def test_a_queue_with_one_message_is_small_on_its_leader(monkeypatch, traced):
     assert env.bytes_per_queue() < QUEUE_BYTES <= 4096
 
 
+@pytest.mark.slow
 def test_a_restored_queue_with_one_message_is_small(monkeypatch, request):
     env, restored = Tenants(2_000, monkeypatch), QueueTable()
     env.declare()

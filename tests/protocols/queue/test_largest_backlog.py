@@ -56,6 +56,7 @@ def test_plain_messages(messages, size, batch, count):
     assert largest_backlog(size, batch, count) == pytest.approx(millions * 1e6, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "kind"),
     [

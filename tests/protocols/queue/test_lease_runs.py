@@ -34,6 +34,7 @@ def history(seed):
         yield partition.pass_time(draw.choice((0, 0.001, 0.1, 0.1, 1.5)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_history_is_the_same_without_runs(seed, monkeypatch):
     runs, take = [], LeaseRun.take

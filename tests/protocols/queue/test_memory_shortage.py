@@ -235,6 +235,7 @@ def test_a_take_cannot_evade_the_ration(env):
     assert env.request(Take("q", 2, 1))[0].count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "each"), [(5, 2), (2 * RATION, 1)])
 def test_the_queues_of_an_exhausted_node_share_one_ration(env, queues, each):
     names = list(env.table.queues)
@@ -388,6 +389,7 @@ def test_a_short_node_ends_the_delay_that_holds_up_a_group(env):
     assert env.ask() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noisy_delays", [0, 2 * STEP])
 def test_a_short_node_ends_a_quiet_groups_delay_behind_a_noisy_backlog(env, noisy_delays):
     env.put(*[b"x"] * 2 * RATION, group="noisy")

@@ -62,6 +62,7 @@ def test_names_are_a_sorted_dict(seed, monkeypatch):
     assert usage.fixed == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_pages_are_a_dict(seed, monkeypatch):
     monkeypatch.setattr(pages, "PAGE_BYTES", 200)

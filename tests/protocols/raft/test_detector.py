@@ -202,6 +202,7 @@ def test_the_grace_does_not_extend_a_cut_off_leaders_trust_in_its_users(cluster)
     assert cut_at + STALE_S <= freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versioned", [False, True])
 @pytest.mark.parametrize("grace_s", [0.0, PEER_GRACE_S, 5.0])
 @pytest.mark.parametrize("writes", [False, True])

@@ -64,6 +64,7 @@ def traffic(cluster: RaftCluster, seconds: float) -> list:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [(), ("n3",)])
 def test_idle_traffic_and_work_do_not_depend_on_the_groups(down, monkeypatch):
     costs = []

@@ -69,6 +69,7 @@ def snapshots_under_a_steady_load(writes_per_entry, write_bytes, least_bytes=40_
     return node.snapshots.taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("writes_per_entry", "write_bytes", "least", "most"),
     [

@@ -221,6 +221,7 @@ def test_an_unfit_leader_that_hibernates_steps_down_when_it_loses_that_majority(
     assert cluster.leaders(0) == cluster.leaders(1) == []
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(("nodes", "unfit"), [(1, "n1"), (2, "n1"), (2, "n2")])
 def test_log_time_stands_still_while_the_majority_needs_an_unfit_node(nodes, unfit, version):

@@ -126,6 +126,7 @@ def test_an_unloaded_replica_does_not_campaign_and_takes_no_snapshot(cluster):
     assert cluster.group("n3", GROUP).snapshot == before
 
 
+@pytest.mark.slow
 def test_the_state_comes_back_when_the_transfer_is_given_up(cluster):
     texts = cluster.texts("n3", GROUP).copy()
     begin_transfer(cluster)
@@ -134,6 +135,7 @@ def test_the_state_comes_back_when_the_transfer_is_given_up(cluster):
     assert cluster.texts("n3", GROUP) == texts
 
 
+@pytest.mark.slow
 def test_a_node_whose_log_has_gone_stops_and_says_so(cluster):
     begin_transfer(cluster)
     isolate(cluster, "n3")

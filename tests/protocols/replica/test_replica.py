@@ -422,6 +422,7 @@ print(digest(other), len(group.log))
 """
 
 
+@pytest.mark.slow
 def test_the_same_bytes_make_the_same_state_under_any_hash_seed() -> None:
     tests = str(Path(__file__).resolve().parents[2])
     found = []

@@ -79,6 +79,7 @@ def make_progress(group: ControlGroup, replica: Replica, seed: int) -> list[Any]
     return responses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 7, 4096, 1 << 20])
 def test_a_restored_replica_has_the_same_stream(
     group: ControlGroup, size: int, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +98,7 @@ def test_a_restored_replica_has_the_same_stream(
     assert (header.term, header.configuration_index, header.configuration) == (3, 1, b"members")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_restored_replica_behaves_like_the_original(group: ControlGroup, seed: int) -> None:
     """Windows, operation number and log time are in it: copies are answered from memory, and the
@@ -151,6 +153,7 @@ def test_two_streams_are_never_mixed(group: ControlGroup) -> None:
         restoring.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [3, 40, 1_000, -30])
 def test_a_changed_byte_is_detected(group: ControlGroup, place: int) -> None:
     data = bytearray(stream_of(group.replica))
@@ -263,6 +266,7 @@ def test_a_released_replica_leaves_nothing_to_the_collector(group: ControlGroup)
     assert b"".join(stream) == before
 
 
+@pytest.mark.slow
 def test_large_state_is_split_into_readable_chunks(group: ControlGroup) -> None:
     """A thousand values of candidates would be an item that no reader takes: the cluster could not
     start any more."""

@@ -158,6 +158,7 @@ def serve_on(world: Twins) -> None:
         world.one("coordination", things.ResumeWaking(kind, name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_restored_lock_table_behaves_like_the_original(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -168,6 +169,7 @@ def test_a_restored_lock_table_behaves_like_the_original(
     Twins(seed).live("lock", any_lock_operation, open_locks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_restored_coordination_state_behaves_like_the_original(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -37,6 +37,7 @@ INVALID = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", INVALID)
 def test_an_invalid_body_takes_little_memory_and_gets_a_short_error(case):
     kind, *parts = INVALID[case]
@@ -62,6 +63,7 @@ def test_the_largest_batches_are_accepted():
     assert decode(body, PutBody).messages[0].body == text
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["\\", "ud83d", "\ud83d", "\ude00", "é", '"', "\0"])).map("".join))
 def test_only_halves_of_pairs_are_replaced(text):
     body = json.dumps(text).encode()
