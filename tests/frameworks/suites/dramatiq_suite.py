@@ -164,6 +164,11 @@ def main(arguments):
     rewrite(r'"/tmp/dramatiq-', f'"{Path.cwd()}/dramatiq-')
     # The in-memory broker's queues return bytes.
     rewrite(r'(stub_broker.queues\["default"\].get\(timeout=1\))', r"\1.raw")
+    # One test gives a delivery 1 ms, which only the in-memory broker always meets.
+    rewrite(
+        r"assert (stub_worker.work_queue.qsize\(\) == 5)",
+        r'from support.processes import until; until(lambda: \1, "the prefetch")',
+    )
     ignored = [f"--ignore=tests/{name}" for name in EXCLUDED_FILES]
     return run("dramatiq_suite", ["-o", "addopts=", *ignored, *arguments])
 
