@@ -120,7 +120,7 @@ def load_backup(
     bodies_of: BodiesOf,
     progress: Progress = silent,
 ) -> Iterator[tuple[Replica, int]]:
-    """The `Load` of a verified backup: each group's snapshot, and then its entries."""
+    """Rebuild each group of a verified backup from its snapshot, and then its entries."""
     # Body files count twice, because they are read back.
     advance = progress("restoring", found.size + found.body_bytes)
     entries = backup.read_entries(saved, advance)

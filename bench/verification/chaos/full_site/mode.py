@@ -50,7 +50,7 @@ def deployment(nodes: int, zones: int, cap_bytes: int, directory: Path | None) -
 
 
 def judge_bursts(report: Report, outcomes: Mapping[str, Mapping[str, int]]) -> None:
-    """A run that broke off is not blamed for the bursts that it lacks."""
+    """Report the violations of each burst. In a run that broke off, a burst may be empty."""
     for burst, counts in outcomes.items():
         if not report.reason and not counts.get("ok"):
             report.add(BURST, f"of {burst}: no call succeeded")

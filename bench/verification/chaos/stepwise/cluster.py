@@ -64,7 +64,7 @@ class ZonedLauncher(Launcher):
 
 
 class SiteCluster(ObservedCluster):
-    """An event has taken the node `down`."""
+    """The nodes of a stepwise run. `down` is the one that an event has taken down."""
 
     def __init__(self, deployment: Deployment) -> None:
         super().__init__(deployment.nodes, keys=deployment.keys, env=deployment.env)
