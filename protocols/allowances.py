@@ -74,12 +74,12 @@ class Allowances:
     plugin_outlines: Allowance = field(default_factory=Allowance)
 
     # The pool
+    unused: Allowance = field(default_factory=Allowance)
+    """What stored data leaves of it. The bodies of messages may take a part of that."""
     queues: Allowance = field(default_factory=Allowance)
-    """It has no limit if the operator has set one."""
-    queue_overdraft: Allowance = field(default_factory=Allowance)
-    """How far small queues may exceed the limit of `queues`."""
+    """They are refused by `limits/admission.py`, so this has no limit."""
     caches: Allowance = field(default_factory=Allowance)
-    """The durable values. It has no limit if the operator has set one."""
+    """The durable values. Its limit is what queues leave, and only sizes the caches that evict."""
     volatile_caches: Allowance = field(default_factory=Allowance)
     """They get what the durable values leave, and at most this."""
     incoming_snapshots: Allowance = field(default_factory=Allowance)

@@ -24,7 +24,7 @@ from .plugin import (
     Plugin,
     StateMachine,
 )
-from .queue.plugin import MEMORY_BYTES, QueuePlugin
+from .queue.plugin import QueuePlugin
 from .session.plugin import SessionPlugin
 from .topic.plugin import TopicPlugin
 from .users.plugin import UsersPlugin
@@ -110,7 +110,7 @@ class Registry:
 def builtin(
     deadlock_detection: str = "both",
     *,
-    queue_memory_bytes: int = MEMORY_BYTES,
+    queue_memory_bytes: int = 0,
     cache_memory_bytes: int = 0,
     cache_lines: int = 100,
     cache_eviction: Eviction = "lru",

@@ -2,6 +2,7 @@
 
 from coterie.protocols.coordination.table import DURABLE_EVENTS_MAX, FENCES_MAX, PRIMITIVES_MAX
 from coterie.protocols.limits import catalog
+from coterie.protocols.limits.admission import PREFIX_DIVISOR
 from coterie.protocols.lock.table import LOCKS_MAX
 from coterie.protocols.mesi.state.machine import BYTES_MAX
 from coterie.protocols.mesi.state.settings import SETTINGS_MAX
@@ -28,9 +29,9 @@ FIXED = {
 
 OF_THE_MACHINE = {
     catalog.MEMORY: "most of the node's [memory](sizing.md#memory)",
-    catalog.QUEUE_MEMORY: "what durable caches leave of the [pool](sizing.md#memory)",
+    catalog.QUEUE_MEMORY: "the setting, or else what `memory` leaves",
     catalog.QUEUE_DISK: "the free disk space, less a margin",
-    catalog.CACHE_MEMORY: "what queues leave of the [pool](sizing.md#memory)",
+    catalog.CACHE_MEMORY: "the setting, or else what `memory` leaves",
 }
 
 
@@ -49,10 +50,12 @@ def reference() -> str:
             f"From {100 * catalog.WARNING_SHARE:g} % of a limit, `coterie status`, the dashboard"
             " and the alert `CoterieLimitNear` warn."
             " Except for `memory`, they name its largest user.",
-            f"Each limit has a *reserve* of up to 1/{catalog.RESERVE_DIVISOR} of its size for small"
-            " users, so a program that fills a limit cannot lock out the others."
-            " A queue or cache is small if it takes less than"
-            f" {catalog.ALLOWANCE_BYTES / 2**20:g} MiB, and less than"
-            f" 1/{catalog.ALLOWANCE_DIVISOR} of the limit.",
+            f"Each limit has a *reserve* of up to 1/{catalog.RESERVE_DIVISOR} of its size, which"
+            " only small users may take, so a program that fills a limit cannot lock out the"
+            " others."
+            f" A queue or cache is small if it holds at most {catalog.ALLOWANCE_BYTES / 2**20:g}"
+            f" MiB and 1/{catalog.ALLOWANCE_DIVISOR} of the limit, and the small ones with its"
+            f" prefix hold at most 1/{PREFIX_DIVISOR} of the reserve."
+            " Once the reserve is used up, small users are refused too.",
         )
     )

@@ -119,13 +119,9 @@ def segment_bytes(text: str) -> int:
     return _bytes(text, *SEGMENT_RANGE)
 
 
-def memory_bytes(text: str) -> int:
-    return _bytes(text, *MEMORY_RANGE)
-
-
 def memory_limit(text: str) -> int:
     """0 if none is set."""
-    return memory_bytes(text) if text else 0
+    return _bytes(text, *MEMORY_RANGE) if text else 0
 
 
 def disk_limit(text: str) -> int | None:

@@ -21,7 +21,7 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
-from ...protocols.limits.memory import ReportMemory
+from ...protocols.limits.shortages import ReportShortages
 from ...protocols.placement.messages import Capacity, Labels
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.plugin_hosting.instance import Installed
@@ -67,7 +67,7 @@ _BuiltInHook: TypeAlias = Literal[
     "promotes_jointly",
 ]
 
-LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState, ReportMemory)
+LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, PluginState, ReportShortages)
 """The messages that travel under Raft's name."""
 
 
@@ -183,7 +183,7 @@ def assemble(
     )
     named: dict[str, Any] = {plugin.name: plugin for plugin in plugins}
     if queue := named.get("queue"):
-        allowances.queues.follow(lambda _: engine.called("queue"))
+        allowances.unused.follow(lambda _: engine.called("queue"))
     if "mesi" in named:
         allowances.caches.follow(lambda _: engine.called("mesi"))
     if placement := named.pop("placement", None):
@@ -197,8 +197,8 @@ def assemble(
             Labels(settings.zone, settings.avoids_leading),
             settings.repair_s,
             own_report=lambda: capacity_report(
-                capacity(queue.quotas.disk_limit() if queue else 0),
-                engine.memory.use,
+                capacity(queue.quotas.disk.most if queue else 0),
+                engine.shortages.memory,
                 allowances.volatile_caches.used(),
                 raft.snapshots,
             ),

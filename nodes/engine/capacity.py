@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ...protocols.limits.memory import MemoryUse
+from ...protocols.limits.shortages import Level
 from ...protocols.placement.messages import Capacity, RoomReport
 from ...protocols.placement.sizes import sizes_of
 from ...protocols.raft.snapshotting.snapshots import Snapshots
 
 
 def capacity_report(
-    capacity: Capacity, use: MemoryUse, volatile_bytes: int, snapshots: Snapshots
+    capacity: Capacity, use: Level, volatile_bytes: int, snapshots: Snapshots
 ) -> RoomReport:
     """This node's report. Its sizes leave as much of `capacity.memory` as it can take before it is
     short. Volatile values count as free, because they give way to other data.

@@ -1,25 +1,26 @@
 """Refuses the operations that add state while a replica is short of memory.
 
-`protocols/limits/memory.py` has the rule. An operation's type declares whether it can add state,
+`protocols/limits/admission.py` has the rule. An operation's type declares whether it can add state,
 and its plugin's hooks judge the single operation.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from ...protocols.hooks import PluginHooks, hook
-from ...protocols.limits.memory import advice_for, refusal_for
-from ...protocols.plugin import CONTROL, Failure, MemoryShortage, Plugin, Request
+from ...protocols.limits.admission import advice_for, obstacle, refusal_for
+from ...protocols.plugin import CONTROL, Failure, Plugin, Request, Shortage
 from ...protocols.replica.replica import Replica
 from ...protocols.traits import may_add_state
 
 
 def memory_failures(
-    request: Request, plugin: Plugin, replica: Replica, shortage: MemoryShortage
+    request: Request, plugin: Plugin, replica: Replica, shortage: Shortage
 ) -> Mapping[int, Failure]:
     """The operations of a request that the leader refuses during a shortage, by position."""
     adds_state = hook(plugin, PluginHooks.adds_state)
@@ -32,7 +33,7 @@ def memory_failures(
         own = _for_its_session(request, position, replica)
         if not adds_state(own, operation):
             continue
-        if shortage.is_exhausted or not is_small_user(own, operation):
+        if obstacle([shortage], partial(is_small_user, own, operation)):
             failures[position] = refusal_for(shortage, request.group, advice_for(kind))
     return failures
 
@@ -40,8 +41,8 @@ def memory_failures(
 def _is_repeat(request: Request, position: int, replica: Replica) -> bool:
     """Whether the replica would answer with the result of an earlier copy."""
     sequence = request.sequences[position]
-    window = replica.windows.get(request.session if request.group == CONTROL else request.client)
-    if window is not None and (sequence in window.responses or 0 <= sequence < window.done_below):
+    sender = request.session if request.group == CONTROL else request.client
+    if replica.has_applied(sender, sequence):
         return True
     key = request.keys.get(sequence) if request.keys else None
     operation: Any = request.operations[position]

@@ -23,8 +23,12 @@ CONNECTIONS_BYTES = 32 * MIB
 CONNECTION_BYTES = 64 << 10
 """What libzmq allocates for one. A busy client has two."""
 
-POOL_SHARE = 0.85
-POOL_DEDUCTION_BYTES = 96 * MIB
+STATE_SHARE = 0.9
+MARGIN_DIVISOR, MARGIN_MAX = 6, 256 * MIB
+"""A tenth of a node of 1 GiB is too little for a burst while it refills another node."""
+
+UNDERSIZED_STATE_SHARE = 0.7
+"""A node below the smallest size would otherwise have too little even for the idle process."""
 
 T = TypeVar("T")
 
@@ -109,10 +113,21 @@ BORROWERS = (
 """These refuse or drop when they are full, where the others mostly wait."""
 
 
+def state_limit(available: int) -> int:
+    """What a node may hold. The rest is for its buffers and its connections, or for a restart.
+
+    Clients may connect after the node has filled, so their part stays free even without them.
+    """
+    kept = sum(LEAST) + CONNECTIONS_BYTES
+    if available < SMALLEST_NODE_BYTES:
+        return min(SMALLEST_NODE_BYTES - kept, int(available * UNDERSIZED_STATE_SHARE))
+    margin = max(kept, min(available // MARGIN_DIVISOR, MARGIN_MAX))
+    return min(available - margin, int(available * STATE_SHARE))
+
+
 def pool_of(available: int) -> int:
     """The bytes that queues and caches may store together."""
-    leaves_least_shares = available - IDLE_BYTES - CONNECTIONS_BYTES - sum(LEAST)
-    return min(int(available * POOL_SHARE) - POOL_DEDUCTION_BYTES, leaves_least_shares)
+    return state_limit(available) - IDLE_BYTES
 
 
 def shares_of(available: int, free: int = 0) -> Shares[int]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from ...protocols.limits.memory import MemoryUse
+from ...protocols.limits.shortages import Level
 from ..system import map_large_blocks, monotonic_s
 from .budget import MemoryBudget
 from .watch import MemoryWatch
 
-SMALL_NODE_BYTES = 768 << 20
-"""Below this, the holes that large requests leave in the heap would take too much."""
+HOLES_BYTES = 384 << 20
+"""With less memory left, the holes that large requests leave in the heap would take too much."""
 
 
 class MemoryUpkeep:
@@ -26,7 +26,7 @@ class MemoryUpkeep:
         budget: MemoryBudget,
         activity: Callable[[], int],
         members: Callable[[], int],
-        on_measured: Callable[[MemoryUse, float], None],
+        on_measured: Callable[[Level, float], None],
     ) -> None:
         self.budget = budget
         self.watch = MemoryWatch(node)
@@ -45,7 +45,7 @@ class MemoryUpkeep:
             return
         with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
             budget.update(self._members())
-            if budget.available < SMALL_NODE_BYTES:
+            if budget.use.limit - budget.use.used < HOLES_BYTES:
                 map_large_blocks()
             self.watch.check(budget.available)
             self._on_measured(budget.use, monotonic_s())

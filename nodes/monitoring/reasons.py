@@ -336,7 +336,7 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
         limit = f"{use.resource} limit of {describe_bytes(use.most)}"
     parts = [f"{use.subject} on {', '.join(nodes)} are at or near their {limit}"]
     threshold = describe_bytes(use.most - reserve_of(use.most))
-    if is_for_queues:
+    if use.limit == QUEUE_DISK.name:
         parts.append(f"long ones refuse puts from {threshold}")
     if use.limit == MEMORY.name and use.used > use.most:
         parts.append("the cluster refuses new state, and keeps only a reserve for small users")

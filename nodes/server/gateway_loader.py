@@ -8,10 +8,11 @@ from importlib import import_module
 
 from ..descriptors import with_descriptors
 from ..memory.budget import MemoryBudget
-from ..memory.upkeep import SMALL_NODE_BYTES
 from .loading import LoadedNode
 from .network import Network
 from .status import StatusReporter
+
+SMALL_NODE_BYTES = 768 << 20
 
 
 async def serve_http(

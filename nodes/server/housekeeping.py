@@ -11,7 +11,7 @@ from ...bus.timers import until_next_period
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.store import Bodies
 from ...protocols.limits.catalog import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR
-from ...protocols.queue.quotas import RESIDENT_DIVISOR
+from ...protocols.queue.quotas import MEMORY_BYTES, RESIDENT_DIVISOR
 from ...protocols.replica.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
@@ -28,8 +28,9 @@ CACHE_BYTES = 256 << 20
 
 
 def budget_of(configuration: NodeConfiguration) -> Budget:
-    state = configuration.queue_memory_bytes + (configuration.cache_memory_bytes or CACHE_BYTES)
-    resident = configuration.queue_memory_bytes // RESIDENT_DIVISOR
+    queues = configuration.queue_memory_bytes or MEMORY_BYTES
+    state = queues + (configuration.cache_memory_bytes or CACHE_BYTES)
+    resident = queues // RESIDENT_DIVISOR
     return Budget(
         # A segment is at least as large as a batch, whatever the setting.
         log_bytes=(SEGMENTS_MAX + 2) * max(configuration.segment_bytes, LOG_ROOM_BYTES),

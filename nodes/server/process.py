@@ -19,7 +19,7 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS
 from ...bus.zeromq.options import copy_small_messages
-from ...protocols.limits.memory import MemoryUse
+from ...protocols.limits.shortages import Level
 from ...protocols.plugin_hosting.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.records import WriteNumber
@@ -146,9 +146,9 @@ class NodeProcess:
         """Raft gets this before the sockets exist, and calls it only once the node runs."""
         return self._network.sockets.oldest_connection_age_s(peer)
 
-    def _on_memory_measured(self, use: MemoryUse, now: float) -> None:
+    def _on_memory_measured(self, use: Level, now: float) -> None:
         self.engine.on_memory_measured(use, now)
-        if self.engine.memory.report_at <= now:
+        if self.engine.shortages.report_at <= now:
             self._schedule()
 
     def _count_members(self) -> int:

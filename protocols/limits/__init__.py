@@ -5,7 +5,7 @@
 - From `WARNING_SHARE`, a node reports the limit's largest user and the step. So does a refusal.
 - Nothing that frees room is ever refused.
 
-`catalog.py` lists the limits. `space.py` applies the rule to bytes, `names.py` to names, and
-`memory.py` to all that a node measures.
+`catalog.py` lists the limits. `names.py` applies the rule to names, and `admission.py` to bytes, by
+the reports of `shortages.py`.
 A built-in plugin with limits defines `shared_limits()`, which yields their `Use`.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..allowances import Allowance
-from ..limits.catalog import allowance_of, reserve_of
+from ..limits.catalog import allowance_of
 from .messages import VOLATILE_BYTES
 from .state.machine import CacheMachine
 
@@ -30,8 +30,8 @@ def volatile_room(limit: int, durable: int, default_limit: int = 0) -> int:
 class Memory:
     """Durable values may take up to a limit, and volatile ones get the rest.
 
-    `limit` is the operator's. Without it, `default_limit` follows `allowance`. 0 means none.
-    The reserve for small caches comes on top.
+    `limit` is the operator's. Without it, `default_limit` follows `allowance`, and refuses nothing.
+    0 means none.
     """
 
     def __init__(
@@ -46,8 +46,6 @@ class Memory:
         self.measure_durable = measure_durable
         self.durable = 0
         """As of the last `refresh`."""
-        self.proposed = 0
-        """Admitted durable writes that are not applied yet."""
         self.volatile = 0
         self.machines: list[CacheMachine] = []
         """Those with volatile values."""
@@ -77,11 +75,6 @@ class Memory:
     def refresh(self) -> None:
         if self.durable_limit:
             self.durable = self.measure_durable()
-
-    def free(self) -> int:
-        """It includes the reserve."""
-        limit = self.durable_limit
-        return limit + reserve_of(limit) - self.durable - self.proposed
 
     def excess(self) -> int:
         if not self.volatile:

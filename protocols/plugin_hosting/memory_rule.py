@@ -1,11 +1,12 @@
-"""Applies the rule of `limits/memory.py` to a third-party plugin, which counts as one user."""
+"""Applies the rule of `limits/admission.py` to a third-party plugin, which counts as one user."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
-from ..limits.memory import advice_for, refusal_for
-from ..plugin import CONTROL, FOREVER, ClientId, Command, Failure, GroupId, Message, Port
+from ..limits.admission import advice_for, obstacle, refusal_for
+from ..plugin import CONTROL, FOREVER, ClientId, Command, Failure, GroupId, Message, Port, Shortage
 from ..replica.replica import Replica
 from ..traits import ADDS_STATE
 from .replica_plugins import plugins_of
@@ -26,10 +27,9 @@ class MemoryRule:
     def is_undo(self, client: ClientId, operation: Message) -> bool:
         return self._undos.expects(client, operation)
 
-    def is_small_user(self, group: GroupId, operation: Message) -> bool:
+    def is_small(self, operation: Message, shortage: Shortage) -> bool:
         """Whether the plugin's state on this node is within the allowance, with this operation."""
-        shortage = self._port.memory_shortage(group)
-        return shortage is None or self._held() + len(encode(operation)) <= shortage.allowance
+        return self._held() + len(encode(operation)) <= shortage.allowance
 
     def refusal(self, group: GroupId, command: Command, is_timed: bool) -> Failure | None:
         """Why the leader may not propose a command of the plugin's own.
@@ -44,7 +44,7 @@ class MemoryRule:
             adds_state = ADDS_STATE.get(type(operation), not is_timed)
             if not adds_state or self.is_undo(command.client, operation):
                 continue
-            if shortage.is_exhausted or not self.is_small_user(group, operation):
+            if obstacle([shortage], partial(self.is_small, operation)):
                 return refusal_for(shortage, group, advice_for(type(operation)))
         return None
 

@@ -118,6 +118,13 @@ class Replica:
         """The queue table replaces it with its own."""
         self._attach(self.machines.values())
 
+    def has_applied(self, client: int, sequence: int) -> bool:
+        """Whether a copy of this operation would have no further effect."""
+        window = self.windows.get(client)
+        return window is not None and (
+            sequence in window.responses or 0 <= sequence < window.done_below
+        )
+
     def _attach(self, machines: Iterable[StateMachine]) -> None:
         for machine in machines:
             hook(machine, MachineHooks.attach)(self)

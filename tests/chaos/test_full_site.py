@@ -18,8 +18,8 @@ from coterie.bench.verification.chaos.full_site.kinds import KINDS
 from coterie.bench.verification.chaos.stepwise.report import Report
 from coterie.bench.verification.chaos.stepwise.run import Options, Run
 from coterie.clients.errors import error_of
-from coterie.protocols.limits.memory import refusal_for
-from coterie.protocols.plugin import CONTROL, MemoryShortage
+from coterie.protocols.limits.admission import refusal_for
+from coterie.protocols.plugin import CONTROL, Shortage
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import may_add_state
 
@@ -89,7 +89,7 @@ def test_each_kind_dominates_some_mix():
 @pytest.mark.parametrize("group", [CONTROL, 1])
 @pytest.mark.parametrize("has_lasted", [False, True])
 def test_the_run_knows_a_refusal_for_memory(group, has_lasted):
-    shortage = MemoryShortage("node1", is_exhausted=False, has_lasted=has_lasted, allowance=0)
+    shortage = Shortage("node1", "memory", reserve=0, has_lasted=has_lasted)
     assert is_for_memory(error_of(refusal_for(shortage, group)))
 
 

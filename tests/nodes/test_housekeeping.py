@@ -11,7 +11,9 @@ from coterie.nodes.server.housekeeping import Housekeeping, budget_of
 from coterie.nodes.storage.room import Usage, divide
 from coterie.nodes.storage.space import SpaceMonitor
 from coterie.protocols.allowances import Allowances
-from coterie.protocols.queue.quotas import UNLIMITED, Quotas, allowance_of
+from coterie.protocols.limits.catalog import allowance_of
+from coterie.protocols.queue.quotas import Quotas
+from coterie.protocols.replica.body_files import UNLIMITED
 
 MIB, GIB = 1 << 20, 1 << 30
 MARGIN = 1632 * MIB
@@ -56,7 +58,7 @@ class Node:
         self.timers, self.jobs, self.full = [], [], False
         self.usage = Mock(return_value=SimpleNamespace(total=100 * GIB, free=50 * GIB))
         monkeypatch.setattr(housekeeping.shutil, "disk_usage", self.usage)
-        self.quotas = Quotas(256 * MIB, Allowances())
+        self.quotas = Quotas(256 * MIB, Allowances().unused)
         self.bodies = Mock(stored_bytes=lambda: 0)
         self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
         self.disk.reserved_bytes.return_value = reserve
@@ -94,16 +96,16 @@ class Node:
 
 def test_the_limit_follows_the_free_space_unless_it_is_set(monkeypatch):
     node = Node(monkeypatch)
-    assert node.quotas.disk_bytes == 50 * GIB - MARGIN
+    assert node.quotas.disk.limit == 50 * GIB - MARGIN
     node.usage.return_value.free = 20 * GIB
     node.tick()
-    assert node.quotas.disk_bytes == 20 * GIB - MARGIN
-    assert Node(monkeypatch, queue_disk_bytes="1GiB").quotas.disk_bytes == GIB
+    assert node.quotas.disk.limit == 20 * GIB - MARGIN
+    assert Node(monkeypatch, queue_disk_bytes="1GiB").quotas.disk.limit == GIB
 
 
 def test_a_limit_that_is_set_cannot_fill_the_disk(monkeypatch):
     node = Node(monkeypatch, queue_disk_bytes="900GiB")
-    assert node.quotas.disk_bytes == node.bodies.room.limit == 50 * GIB - 96 * MIB
+    assert node.quotas.disk.limit == node.bodies.room.limit == 50 * GIB - 96 * MIB
 
 
 def test_the_log_and_the_snapshots_grow_into_the_margin():
@@ -129,7 +131,7 @@ def test_a_disk_of_unknown_size_keeps_the_last_limit(monkeypatch):
     node.tick()
     node.usage.side_effect = OSError("unsupported")
     node.tick()
-    assert node.quotas.disk_bytes == 50 * GIB - MARGIN != UNLIMITED and node.timers
+    assert node.quotas.disk.limit == 50 * GIB - MARGIN != UNLIMITED and node.timers
 
 
 def test_chores_go_on_after_the_job_queue_was_full(monkeypatch):
@@ -138,7 +140,7 @@ def test_chores_go_on_after_the_job_queue_was_full(monkeypatch):
     node.tick()
     node.full = False
     node.tick()
-    assert node.quotas.disk_bytes == 20 * GIB - MARGIN
+    assert node.quotas.disk.limit == 20 * GIB - MARGIN
 
 
 @pytest.mark.parametrize("running", [False, True])

@@ -7,7 +7,7 @@ import pytest
 
 from coterie.protocols.allowances import NO_LIMIT, Allowance, Allowances
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.memory import DELAY_S, SMALL_USERS, MemoryUse
+from coterie.protocols.limits.shortages import DELAY_S, Level
 from coterie.protocols.placement.sizes import sizes_of
 from coterie.protocols.plugin import (
     Failure,
@@ -26,9 +26,9 @@ from coterie.protocols.traits import declare
 from support.simulated_fleet import Fleet
 
 ALLOWANCE = 10_000
-RESERVE = SMALL_USERS * ALLOWANCE
+RESERVE = 4 * ALLOWANCE
 LIMIT = 10 * RESERVE
-SHORT, EXHAUSTED = MemoryUse(LIMIT - 1, LIMIT, RESERVE), MemoryUse(LIMIT + 1, LIMIT, RESERVE)
+SHORT, EXHAUSTED = Level(LIMIT - 1, LIMIT, RESERVE), Level(LIMIT + 1, LIMIT, RESERVE)
 LARGE = bytes(2 * ALLOWANCE)
 
 

@@ -6,6 +6,8 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from coterie.protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, reserve_of
+from coterie.protocols.limits.shortages import Level, ReportShortages
 from coterie.protocols.plugin import Failure, Message
 from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.messages import (
@@ -22,6 +24,7 @@ from coterie.protocols.replica.body_files import Blocks, BodyFile, OnBlocks, Sur
 from support.queue_leader import Harness, put
 
 KIB = 1024
+MEMORY, DISK = QUEUE_MEMORY.name, QUEUE_DISK.name
 BODIES = [b"%04d" % number * 250 for number in range(40)]
 """Four to a block."""
 
@@ -53,6 +56,15 @@ class Leader(Harness):
 
     def declare(self, *names: str) -> None:
         self.request(*(Declare(name, QueueSettings()) for name in names))
+
+    def used(self, setting: str) -> int:
+        return next(use.used for use in self.plugin.shared_limits() if use.limit == setting)
+
+    def hear(self, setting: str, limit: int, free: int, node: str = "node2", group: int = 1):
+        """Get the report of a follower that has `free` bytes left of a limit."""
+        level = Level(limit - free, limit, reserve_of(limit))
+        counted = ((setting, level),) if level.is_short else ()
+        self.port.reports.on_report(node, ReportShortages((), Level(), False, (group,), counted))
 
     def read(self, group: int, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
         self.reads.append((file, first, stop, done))

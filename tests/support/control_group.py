@@ -28,7 +28,7 @@ from coterie.protocols.replica.commands import CommandCodec
 from coterie.protocols.replica.replica import Replica
 from coterie.protocols.session.messages import OpenSession, SessionOpened
 
-from support.fake_port import FakePort
+from support.reporting_port import ReportingPort
 
 TTL_US = 10_000_000
 
@@ -98,10 +98,11 @@ class ControlGroup:
         return self.one(plugin, operation, client=client, session=session, sequence=sequence)
 
 
-class DirectPort(FakePort):
+class DirectPort(ReportingPort):
     """A port on a `ControlGroup`: what is proposed is applied by `commit`, or refused by `fail`."""
 
     def __init__(self, group: ControlGroup, plugin: Any) -> None:
+        super().__init__()
         self.node = "node1"
         self.random = random.Random(1)
         self.group = group

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.protocols.plugin import Command, MemoryShortage, Message
+from coterie.protocols.plugin import Command, Message, Shortage
 
 
 class FakePort:
@@ -32,8 +32,15 @@ class FakePort:
     def wall_times_us(self, group: int) -> tuple[int, int]:
         return self.real_time_us(group), self.real_time_us(group)
 
-    def memory_shortage(self, group: int) -> MemoryShortage | None:
+    def memory_shortage(self, group: int) -> Shortage | None:
         return None
+
+    def shortages(self, group: int) -> list[Shortage]:
+        shortage = self.memory_shortage(group)
+        return [] if shortage is None else [shortage]
+
+    def report_levels(self, levels) -> None:
+        pass
 
     def send(self, to: str, message: Message) -> None:
         raise AssertionError(f"unexpected message to {to}: {message}")

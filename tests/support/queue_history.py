@@ -50,7 +50,11 @@ class History:
         return value
 
     def apply(self, operation):
-        return self.note(self.partition.apply(operation))
+        result = self.partition.apply(operation)
+        if type(result) is m.Declared:  # Its last field came with version 11.
+            self.note([m.Declared.__struct_config__.tag, *msgspec.structs.astuple(result)[:-1]])
+            return result
+        return self.note(result)
 
     def put(self, name):
         pick, draw = self.random.choice, self.random.randrange

@@ -138,12 +138,6 @@ def bodies_follow_the_snapshot(patch: Patch) -> None:
 _FULL = "protocols/queue/test_dead_letter_space.py"
 
 
-@safeguard(test=f"{_FULL}::test_a_queue_that_is_full_of_them_refuses_only_its_own_puts")
-def dead_letters_leave_room_to_other_queues(patch: Patch) -> None:
-    """A queue that is full of dead letters takes the memory that is kept for plain messages."""
-    patch.setattr(Quotas, "_is_full_of_dead_letters", lambda *_: False)
-
-
 @safeguard(test=f"{_FULL}::test_a_failing_backlog_waits_on_disk_until_they_are_purged")
 def a_failing_backlog_stays_on_disk(patch: Patch) -> None:
     """A backlog turns into dead letters until the node has no memory left."""

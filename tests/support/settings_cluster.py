@@ -11,21 +11,23 @@ from types import SimpleNamespace
 
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.common.term_stamp import stamped
+from coterie.protocols.limits.shortages import ReportShortages
 from coterie.protocols.mesi.plugin import MesiPlugin
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.plugin import Request
 
 from support.cache_harness import Log
-from support.fake_port import FakePort
 from support.recorded_logs.recordings import logs_of, replayed
+from support.reporting_port import ReportingPort
 
 GROUPS = (1, 2, 3)
 FIRST_WITH_SETTINGS = "95bde2d"
 """Its clients stored settings in one partition after another, so they could split a cache."""
 
 
-class Port(FakePort):
+class Port(ReportingPort):
     def __init__(self, cluster, node):
+        super().__init__()
         self.cluster, self.node, self.random = cluster, node, random.Random(node)
 
     def now(self):
@@ -59,7 +61,10 @@ class Port(FakePort):
         self.cluster.results.update(zip(request.sequences, results, strict=True))
 
     def send(self, to, message):
-        deliver = partial(self.cluster.plugins[to].on_message, self.node, message)
+        plugin = self.cluster.plugins[to]
+        is_report = isinstance(message, ReportShortages)
+        receive = plugin.port.reports.on_report if is_report else plugin.on_message
+        deliver = partial(receive, self.node, message)
         if not self.cluster.is_cut:
             self.cluster.pending.append((None, deliver))
 

@@ -77,7 +77,7 @@ class Router(Backend):
     def close(self) -> None:
         self.volatile.close()
         for cache, more in self._admitted.values():
-            self._quotas.reserve(cache, -more)
+            self._quotas.account.release(cache, more)
         self._admitted.clear()
 
     def fault(self, cache: str) -> Failure | None:
@@ -217,7 +217,7 @@ class Router(Backend):
             if write.identity in self._admitted:
                 cache, more = self._admitted.pop(write.identity)
                 self._admitted_keys.pop(write.idempotency_key, None)
-                self._quotas.reserve(cache, -more)
+                self._quotas.account.release(cache, more)
                 self._memory.durable += more  # until it is measured again
 
     def propose_writes(self) -> None:

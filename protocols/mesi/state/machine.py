@@ -20,6 +20,7 @@ from ...checking import NAME_BYTES_MAX
 from ...common.sorted_keys import SortedKeys
 from ...errors import Code
 from ...limits.catalog import allowance_of, reserve_of
+from ...limits.names import prefix_of
 from ...migration import rules
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.idempotency import KeyedResults
@@ -681,7 +682,8 @@ class CacheMachine(StateMachine):
         return before
 
     def _add_table(self, cache: str) -> Table:
-        table = self.tables[cache] = Table.empty(self._volatile or self.share_of(cache) > 0)
+        evicts = self._volatile or self.share_of(cache) > 0
+        table = self.tables[cache] = Table.empty(prefix_of(cache), evicts)
         self.names.add(cache)
         return table
 

@@ -59,21 +59,22 @@ def pack(row: Row) -> bytes:
 class Table(msgspec.Struct):
     """`rows` are packed, which saves two objects each. If the table evicts, they are an
     `OrderedDict` with the next victim first. `bytes` counts keys and values; `memory` adds
-    overhead."""
+    overhead. `prefix` is that of the cache's name."""
 
     rows: dict[str, bytes]
     order: SortedKeys[str]
     row_bytes: int
+    prefix: str
     deadlines: Deadlines = msgspec.field(default_factory=Deadlines)
     bytes: int = 0
     memory: int = 0
     candidates: Candidates | None = None
 
     @classmethod
-    def empty(cls, evicts: bool) -> Table:
+    def empty(cls, prefix: str, evicts: bool) -> Table:
         if evicts:
-            return cls(OrderedDict(), SortedKeys(), ROW_BYTES + QUEUE_BYTES)
-        return cls({}, SortedKeys(), ROW_BYTES)
+            return cls(OrderedDict(), SortedKeys(), ROW_BYTES + QUEUE_BYTES, prefix)
+        return cls({}, SortedKeys(), ROW_BYTES, prefix)
 
     def stop_evicting(self) -> int:
         """Drop the eviction queue, and return the memory that this frees."""

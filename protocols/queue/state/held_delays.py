@@ -1,6 +1,6 @@
 """Finds the delays that should end although their queue holds its delays back.
 
-While memory is short, a queue with a backlog of records ends no more delays; see `quotas.py`. But
+While memory is short, a queue with a backlog of records ends no more delays; see `rations.py`. But
 groups take turns, so a group without a ready message must not wait for another group's backlog.
 The deadlines have no index by group, so the leader goes through them a step at a time.
 """

@@ -40,6 +40,7 @@ from msgspec.structs import replace
 from ... import features
 from ...common.scopes import user_of
 from ...errors import Code
+from ...limits.names import prefix_of
 from ...migration import rules
 from ...plugin import Failure, Moment, Result
 from ..messages import (
@@ -80,6 +81,7 @@ from .records import (
     DEAD_MAX,
     LEASE_BYTES,
     LEASED_MAX,
+    MESSAGE_BYTES,
     SPARED,
     STEP,
     SUSPECT,
@@ -147,12 +149,14 @@ class Queue:
 
     __slots__ = (
         "_drops_left", "acked", "crowd", "declared", "dedup", "delivered", "dropped", "duplicates",
-        "expired", "finished", "leaves", "name", "outcomes", "pace", "paused", "put_count",
-        "redelivered", "refused", "schedules", "settings", "sources", "store",
+        "expired", "finished", "leaves", "name", "outcomes", "pace", "paused", "prefix",
+        "put_count", "redelivered", "refused", "refused_row", "schedules", "settings", "sources",
+        "store",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
         self.name = name
+        self.prefix = prefix_of(name)
         self.settings = settings
         self.sources: Sources | None = None
         """None until the first `DeclareSettings` or `ConfigureSettings`."""
@@ -176,6 +180,8 @@ class Queue:
         """By client: the real time at which it settled its last lease, if that was recent."""
         self.refused = (0, 0, 0)
         """The real time, count and bytes of the last put that found no room."""
+        self.refused_row = (0, MESSAGE_BYTES)
+        """The fixed memory and the overhead of each row of the last put that a node refused."""
         self.crowd = (0.0, 0, 0)
         """Until when a count of many consumers is used, that count, and the idle ones."""
 

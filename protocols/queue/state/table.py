@@ -122,6 +122,8 @@ class QueueTable(StateMachine):
         self.dirty: dict[str, None] = {}
         self.changed_schedules: dict[tuple[str, str], None] = {}
         """As `dirty`, by queue and name."""
+        self.has_applied: Callable[[int, int], bool] = lambda client, sequence: False
+        """That of the replica, once it is attached."""
         self._garbage: deque[Iterator[None]] = deque()
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Declare: self._declare,
@@ -158,6 +160,7 @@ class QueueTable(StateMachine):
     def attach(self, replica: Replica) -> None:
         replica.body_files = self.shared.files.ledger
         self.shared.keyed = replica.keyed
+        self.has_applied = replica.has_applied
 
     def on_cluster_version(self, old: int, new: int) -> None:
         if old < features.INHERITED_SETTINGS <= new:

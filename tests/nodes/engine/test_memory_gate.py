@@ -7,9 +7,8 @@ from coterie.nodes.admin.diagnosis import limits
 from coterie.nodes.admin.report import Process, Report
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.memory import DELAY_S, MemoryUse
 from coterie.protocols.limits.names import PREFIX_ALLOWANCE, SESSION_ALLOWANCE
-from coterie.protocols.limits.space import REPORT_S, REPORT_TTL_S
+from coterie.protocols.limits.shortages import DELAY_S, REPORT_S, REPORT_TTL_S, Level
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import CONTROL, Operation
@@ -21,11 +20,11 @@ from coterie.protocols.traits import ADDS_STATE
 
 from support.simulated_fleet import Fleet
 
-LIMIT, RESERVE = 100 << 20, 16 << 10
+LIMIT, RESERVE = 100 << 20, 4 << 10
 ALLOWANCE = 1 << 10
-SHORT = MemoryUse(LIMIT - 1, LIMIT, RESERVE)
-EXHAUSTED = MemoryUse(LIMIT + 1, LIMIT, RESERVE)
-RELIEVED = MemoryUse(LIMIT - RESERVE, LIMIT, RESERVE)
+SHORT = Level(LIMIT - 1, LIMIT, RESERVE)
+EXHAUSTED = Level(LIMIT + 1, LIMIT, RESERVE)
+RELIEVED = Level(LIMIT - RESERVE, LIMIT, RESERVE)
 PARTITION = 1
 
 
@@ -229,7 +228,7 @@ def test_the_status_names_the_shortage_and_what_the_node_holds(site, monkeypatch
         report = Report(json={}, process=Process(limits=node.engine.limits.uses()))
         return [str(reason) for reason in limits.warnings({node.name: report})]
 
-    site.run_short(MemoryUse(LIMIT // 2, LIMIT, RESERVE), node)
+    site.run_short(Level(LIMIT // 2, LIMIT, RESERVE), node)
     assert warnings() == []
     site.run_short(RELIEVED, node)
     assert ["refuses" in warning for warning in warnings()] == [False]

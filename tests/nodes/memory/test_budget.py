@@ -6,10 +6,10 @@ import pytest
 
 from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.memory import budget as memory_budget
-from coterie.nodes.memory.budget import MemoryBudget, divide
+from coterie.nodes.memory.budget import MemoryBudget
 from coterie.nodes.memory.buffers import Buffers
 from coterie.nodes.memory.machine import available_bytes
-from coterie.nodes.memory.shares import CONNECTIONS_BYTES
+from coterie.nodes.memory.shares import CONNECTIONS_BYTES, pool_of
 from coterie.protocols.mesi.memory import Memory
 from coterie.protocols.plugin_hosting.state_size import StateSize
 
@@ -101,35 +101,26 @@ def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
     assert available_bytes(3, tmp_path) == 600
 
 
-@pytest.mark.parametrize("available", [520 * MIB, GIB, 24 * GIB])
-def test_queues_and_caches_draw_on_one_pool(available):
-    pool = divide(available, 0, 0).queues
-    assert available * 0.85 - 97 * MIB < pool < available * 0.85
-    assert divide(available, 0, pool * 3 // 4).queues <= pool // 4 + MIB
-    assert divide(available, pool * 3 // 4, 0).caches < pool // 4
-
-
-def test_small_users_keep_a_limit_when_stored_data_exceeds_the_pool():
-    assert divide(128 * MIB, GIB, GIB) == (8 * MIB, 7 * MIB, 0)
-
-
-def test_queues_displace_volatile_values_but_leave_room_for_a_given_limit():
-    pool = divide(GIB, 0, 0).queues
-    assert divide(GIB, 0, 300 * MIB, evictable=200 * MIB).queues == pool - 100 * MIB
-    assert divide(GIB, 0, 0, promised=300 * MIB).queues == pool - 300 * MIB
-    assert divide(GIB, 0, 0, promised=99 * GIB).queues >= pool // 4 - MIB
-
-
 def test_a_busy_node_divides_again_between_measurements(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 512 * MIB)
     budget = new_budget()
-    queue = Harness(budget.allowances).plugin
-    pool = budget.update(members=1).queues
-    budget.allowances.caches.count(lambda: pool - 40 * MIB)
+    quotas = Harness(budget.allowances).plugin.quotas
+    budget.update(members=1)
+    budget.allowances.caches.count(lambda: pool_of(512 * MIB) - 40 * MIB)
     budget.on_turn(1.0, activity=0)
-    assert queue.quotas.memory_bytes == pool, "an idle node measures nothing"
+    assert quotas.resident_bytes == 64 * MIB, "an idle node measures nothing"
     budget.on_turn(1.0, activity=1)
-    assert (queue.quotas.memory_bytes, queue.quotas.resident_bytes) == (40 * MIB, 10 * MIB)
+    assert (quotas.memory_max(), quotas.resident_bytes) == (40 * MIB, 10 * MIB)
+
+
+@pytest.mark.parametrize("holder", ["queues", "caches"])
+def test_the_bodies_on_a_full_node_leave_most_of_its_reserve(monkeypatch, holder):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: 256 * MIB)
+    budget = new_budget()
+    quotas = Harness(budget.allowances).plugin.quotas
+    getattr(budget.allowances, holder).count(lambda: GIB)
+    budget.update(members=1)
+    assert quotas.resident_bytes == budget.use.reserve // 4
 
 
 def test_a_busy_node_measures_more_often_as_it_fills(monkeypatch):
@@ -146,8 +137,8 @@ def test_a_busy_node_measures_more_often_as_it_fills(monkeypatch):
 @pytest.mark.parametrize(
     ("flags", "queues", "caches"),
     [
-        ({}, *divide(24 * GIB, 0, 0)[:2]),
-        ({"parent_pipe": "0"}, *divide(8 * GIB, 0, 0)[:2]),
+        ({}, *[pool_of(24 * GIB) // MIB * MIB] * 2),
+        ({"parent_pipe": "0"}, *[pool_of(8 * GIB) // MIB * MIB] * 2),
         ({"queue_memory_bytes": "256MiB", "cache_memory_bytes": "99GiB"}, 256 * MIB, 99 * GIB),
     ],
 )
@@ -160,29 +151,34 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
     queue = Harness(budget.allowances, memory_bytes=node.queue_memory_bytes).plugin
     cache = Memory(node.cache_memory_bytes, allowance=budget.allowances.caches)
     budget.update(members=3)
-    assert (queue.quotas.memory_bytes, cache.durable_limit) == (queues, caches)
+    assert (queue.quotas.memory_max(), cache.durable_limit) == (queues, caches)
     assert queue.quotas.resident_bytes == 64 * MIB
 
 
-def test_a_replay_gets_only_memory_that_the_data_leaves():
-    empty = divide(GIB, 0, 0)
-    assert empty.replay > GIB // 4
-    assert divide(GIB, 64 * MIB, empty.caches * 8 // 7).replay == 0
+def test_a_replay_gets_only_memory_that_the_data_leaves(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
+    budget = new_budget()
+    budget.update(members=1)
+    assert budget.allowances.spare_replay.limit > GIB // 4
+    budget.allowances.caches.count(lambda: pool_of(GIB))
+    budget.update(members=1)
+    assert budget.allowances.spare_replay.limit == 0
 
 
-def test_other_memory_in_use_lowers_the_limit_of_the_pool(monkeypatch):
+def test_other_memory_in_use_shrinks_the_pool(monkeypatch):
     monkeypatch.setattr(memory_budget, "available_bytes", lambda _, freed: GIB)
     meter = FixedMeter()
     budget = new_budget(meter=meter)
     budget.allowances.caches.count(lambda: 500 * MIB)
-    for in_use_mib, limit_mib in ((560, 677), (640, 677), (900, 455)):
+    for in_use_mib, unused_mib in ((540, 281), (570, 281), (800, 53)):
         meter.in_use = in_use_mib * MIB
-        assert budget.update(members=1).caches // MIB == limit_mib
+        budget.update(members=1)
+        assert budget.allowances.unused.limit // MIB == unused_mib
 
 
 @pytest.mark.parametrize(
     ("available_mib", "short_mib", "limit_mib"),
-    [(128, 83, 89), (250, 141, 154), (256, 141, 154), (1024, 870, 921), (16_384, 14_489, 14_745)],
+    [(128, 83, 89), (250, 141, 154), (256, 141, 154), (1024, 802, 853), (16_384, 14_489, 14_745)],
 )
 def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     monkeypatch, available_mib, short_mib, limit_mib
@@ -278,9 +274,11 @@ def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypat
     def shares_mib():
         return sum(use.limit_bytes for use in budget.buffers.uses().values()) // MIB
 
-    pool, before = budget.update(members=1).queues, shares_mib()
+    budget.update(members=1)
+    pool, before = budget.allowances.unused.limit, shares_mib()
     budget.allowances.incoming_snapshots.count(lambda: 400 * MIB)
-    assert budget.update(members=1).queues == pool - 400 * MIB
+    budget.update(members=1)
+    assert budget.allowances.unused.limit == pool - 400 * MIB
     assert 350 < before - shares_mib() <= 400
 
 

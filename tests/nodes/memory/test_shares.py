@@ -41,7 +41,8 @@ HOLDERS = {
     "bus/limits/send_limit.py BACKLOG_BYTES": "unsent_output",
     "nodes/gateway/routes/cache_batches.py READ_BYTES_MAX": "http_batch_reads",
     "nodes/gateway/http/pacing.py BULK_IN_FLIGHT_BYTES": "http_uploads",
-    "nodes/memory/upkeep.py SMALL_NODE_BYTES": NO_MEMORY,
+    "nodes/memory/upkeep.py HOLES_BYTES": NO_MEMORY,
+    "nodes/server/gateway_loader.py SMALL_NODE_BYTES": NO_MEMORY,
     "nodes/memory/meter.py STACKS_BYTES": NO_MEMORY,
     "nodes/memory/machine.py UNTOUCHED_BYTES": NO_MEMORY,
     "protocols/plugin_hosting/state_size.py SMALL_BYTES": NO_MEMORY,
@@ -60,7 +61,7 @@ HOLDERS = {
     "protocols/mesi/state/machine.py BYTES_MAX": POOL,
     "protocols/plugin.py RESPONSES_BYTES": "waiting_output",
     "protocols/queue/backlog/spilling.py file_bytes": "unwritten_bodies",
-    "protocols/queue/plugin.py MEMORY_BYTES": POOL,
+    "protocols/queue/quotas.py MEMORY_BYTES": POOL,
     "protocols/raft/settings.py replay_bytes": "superseded_state",
     "protocols/raft/settings.py snapshot_bytes": NO_MEMORY,
     "protocols/raft/settings.py tail_bytes": "log_tail",
@@ -106,7 +107,7 @@ def test_the_shares_and_the_stored_data_fit_into_the_node(mib, used):
 
 
 def test_a_large_machine_has_the_largest_shares_even_when_it_is_full():
-    assert shares_of(32 << 30) == MOST
+    assert shares_of(36 << 30) == MOST
     assert shares_of(8 << 30, free=pool_of(8 << 30)) == MOST
 
 
@@ -123,6 +124,6 @@ def test_a_new_bound_is_noticed():
     assert set(large_constants(text)) == {"spool_bytes", "BYTES"}
 
 
-@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 82), (384, 210), (520, 346), (1024, 774)])
+@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 82), (384, 210), (520, 346), (1024, 781)])
 def test_only_a_small_node_gives_up_some_of_its_pool(mib, pool_mib):
     assert pool_of(mib * MIB) // MIB == pool_mib

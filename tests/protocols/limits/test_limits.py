@@ -19,7 +19,6 @@ from coterie.protocols.coordination.messages import (
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.catalog import FENCES, LOCKS, Largest
 from coterie.protocols.limits.names import Prefixes, prefix_of
-from coterie.protocols.limits.space import Surveys
 from coterie.protocols.lock import table as locks
 from coterie.protocols.lock.messages import Acquire, AcquireAll
 from coterie.protocols.mesi.messages import Configure, DropSettings
@@ -196,9 +195,3 @@ def test_the_largest_user_is_sought_from_three_quarters_and_shown_to_its_readers
     assert "'orders/' holds 70" in use.shown_to("orders/".__eq__).advice()
     assert "orders" not in repr(use.shown_to("blog/".__eq__))
     assert LOCKS.use_by(Largest("cron", 1), 1, 1).shown_to(bool).largest is None
-
-
-def test_many_names_are_visited_rarely():
-    surveys = Surveys()
-    taken = {surveys.get("", now, lambda now=now: (now, 50_000)) for now in range(10)}
-    assert taken == {0, 5}

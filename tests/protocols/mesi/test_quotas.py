@@ -22,10 +22,10 @@ from support.settings_cluster import SettingsCluster
 LIMIT = 256 << 10
 
 
-def limited(node="n1", kind="limit"):
+def limited(node="n1"):
     cluster = SettingsCluster()
     memory = cluster.plugins[node].memory
-    setattr(memory, kind, LIMIT)
+    memory.limit = LIMIT
     return cluster, memory
 
 
@@ -36,10 +36,9 @@ def fill(cluster, cache=lambda n: "results", size=4_000):
     return None
 
 
-@pytest.mark.parametrize("kind", ["limit", "default_limit"])
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
-def test_whoever_fills_the_memory_is_refused_first(node, kind):
-    cluster, memory = limited(node, kind)
+def test_whoever_fills_the_memory_is_refused_first(node):
+    cluster, _ = limited(node)
     refusal = fill(cluster)
     use = next(cluster.plugins[node].shared_limits())
     assert refusal.code is Code.FULL and refusal.text.startswith(node)
@@ -50,7 +49,7 @@ def test_whoever_fills_the_memory_is_refused_first(node, kind):
     assert cluster.call(1, Delete("results", "1")).done
     cluster.call(1, Clear("results"))
     assert cluster.call(1, Set("results", "k", bytes(100_000))).done
-    assert not memory.proposed
+    assert not cluster.plugins["n1"]._quotas.account.proposed
 
 
 def test_a_full_cache_refuses_only_the_counts_that_grow():
@@ -117,12 +116,36 @@ def test_writes_in_flight_count_towards_an_allowance():
     assert cluster.call(1, Size("logins")).count == 2
 
 
-def test_small_caches_stay_within_the_reserve_and_leave_room_for_an_empty_one():
+def test_the_caches_of_one_prefix_leave_the_reserve_to_others():
     cluster, memory = limited()
     assert fill(cluster, "tenant{}".format)
     assert all(cluster.call(1, Set(name, "k", bytes(1_300))).done for name in "abcd")
     assert fill(cluster, "tiny{}".format, 100)
     assert memory.measure_durable() <= LIMIT + LIMIT // 8
+
+
+def test_the_small_caches_of_all_prefixes_stay_within_the_reserve():
+    cluster, memory = limited()
+    fill(cluster)
+    assert fill(cluster, lambda n: "".join(chr(ord("k") + int(digit)) for digit in str(n)))
+    assert LIMIT + LIMIT // 9 < memory.measure_durable() <= LIMIT + LIMIT // 7
+
+
+def test_a_large_cache_does_not_stop_the_others_of_its_prefix():
+    cluster, _ = limited()
+    assert fill(cluster, lambda n: "shop.pages")
+    assert cluster.call(1, Set("shop.sessions", "k", bytes(5_000))).done
+
+
+def test_many_caches_are_visited_rarely(monkeypatch):
+    cluster, _ = limited()
+    fill(cluster)
+    quotas, visits = cluster.plugins["n1"]._quotas, []
+    monkeypatch.setattr(quotas, "parts", lambda: visits.append(1) or [("c", "c", 0)] * 50_000)
+    for _ in range(8):
+        cluster.run(1)
+        assert cluster.call(1, Set("logins", str(cluster.now), b"")).done
+    assert len(visits) == 2
 
 
 def test_small_caches_work_beside_stored_data_above_the_limit():

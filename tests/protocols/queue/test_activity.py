@@ -269,7 +269,7 @@ def test_a_delay_is_no_part_of_the_age(version, age_us):
 def test_a_full_queue_names_its_limit(limit, settings):
     env = Leader(**settings)
     if not settings:
-        env.plugin.quotas.disk_bytes = 200_000
+        env.plugin.quotas.disk.limit = 200_000
     batch = Put("q", (Row(bytes(20_000)),) * 3, atomic=True)
     while getattr(env.request(batch)[0], "code", None) != Code.FULL:
         assert env.stats().full == ""

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.space import REPORT_TTL_S, SURVEY_S
+from coterie.protocols.limits.admission import TALLY_S
+from coterie.protocols.limits.shortages import REPORT_TTL_S
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue import quotas
+from coterie.protocols.queue import rations
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
     NACK,
@@ -18,16 +19,15 @@ from coterie.protocols.queue.messages import (
     Delivery,
     Peek,
     Purge,
-    ReportShortage,
     Settle,
     Settlement,
-    Shortage,
     WatchCondition,
 )
 from coterie.protocols.queue.plugin import SCAN_S
-from coterie.protocols.queue.quotas import DISK, MEMORY, Ration
+from coterie.protocols.queue.rations import Ration
+from coterie.protocols.records import Member
 
-from support.backlog_leader import BODIES, KIB, Leader
+from support.backlog_leader import BODIES, DISK, KIB, MEMORY, Leader
 from support.control_group import code
 from support.queue_leader import come, put, update_credit
 from support.queue_partition import SECOND
@@ -167,10 +167,10 @@ def test_one_old_message_does_not_pin_its_file(env: Leader) -> None:
 @pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, {"delay_us": 900 * SECOND})])
 def test_full_names_the_backlog_and_spares_short_queues(setting: str, row: dict[str, int]) -> None:
     env = Leader(memory_bytes=128 * KIB)
-    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    env.plugin.quotas.disk.limit = 128 * KIB if setting == DISK else 1 << 30
     refusal = env.fill(**row)
     assert refusal.code is Code.FULL
-    assert f"{setting}={128 * KIB}" in refusal.text and "queue 'q' holds" in refusal.text
+    assert setting in refusal.text and "queue 'q' holds" in refusal.text
     assert env.put(b"hello", name="short").ids
 
 
@@ -178,7 +178,7 @@ def test_full_names_the_backlog_and_spares_short_queues(setting: str, row: dict[
 def test_many_short_queues_leave_room_for_an_empty_one() -> None:
     """Together they exceed the reserve, but they were there before the backlog."""
     env = Leader()
-    env.plugin.quotas.disk_bytes = 256 * KIB
+    env.plugin.quotas.disk.limit = 256 * KIB
     for number in range(16):
         env.declare(f"s{number}")
         env.put(*BODIES[:3], name=f"s{number}")
@@ -189,12 +189,12 @@ def test_many_short_queues_leave_room_for_an_empty_one() -> None:
 @pytest.mark.slow
 def test_short_queues_together_stay_within_the_limit() -> None:
     env = Leader()
-    env.plugin.quotas.disk_bytes = 128 * KIB
+    env.plugin.quotas.disk.limit = 128 * KIB
     env.fill()
     for number in range(40):
         env.declare(f"s{number}")
         env.put(BODIES[0], name=f"s{number}")
-    assert env.plugin.quotas.used()[DISK] <= 128 * KIB
+    assert env.used(DISK) <= 128 * KIB
 
 
 def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
@@ -210,7 +210,7 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
 def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
     monkeypatch: pytest.MonkeyPatch, last: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(quotas, "RATION_MAX", 10)
+    monkeypatch.setattr(rations, "RATION_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     env.put(b"y", **last)
@@ -257,7 +257,7 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_even_behind_its_backlo
 
 @pytest.mark.slow
 def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "RATION_MAX", 10)
+    monkeypatch.setattr(rations, "RATION_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     queue = env.table.queues["q"]
@@ -324,25 +324,19 @@ def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> N
     assert env.put(b"x", name="short").ids
 
 
-def shortage(setting: str) -> Shortage:
-    """The backlog is long only by its use of the disk."""
-    limit = 128 * KIB if setting == DISK else 1024 * KIB
-    return Shortage(setting, limit, free=limit // 9, queue="q", bytes=40_000)
-
-
 def test_a_follower_with_a_smaller_limit_stops_the_backlog(env: Leader) -> None:
-    env.plugin.on_message("node2", ReportShortage((1,), (shortage(DISK),)))
+    env.hear(DISK, 128 * KIB, free=14 * KIB)
     refusal = env.put(b"x")
     assert refusal.text.startswith("node2 has too little disk space") and "'q'" in refusal.text
     assert env.put(b"x", name="short").ids
-    env.plugin.on_message("node2", ReportShortage((), ()))
+    env.hear(DISK, 128 * KIB, free=16 * KIB)
     assert env.put(b"x").ids
 
 
 def test_a_report_holds_only_for_its_partitions_and_for_a_while(env: Leader) -> None:
-    env.plugin.on_message("node2", ReportShortage((2,), (shortage(DISK),)))
+    env.hear(DISK, 128 * KIB, free=14 * KIB, group=2)
     assert env.put(b"x").ids
-    env.plugin.on_message("node2", ReportShortage((1,), (shortage(MEMORY), shortage(DISK))))
+    env.hear(DISK, 128 * KIB, free=14 * KIB)
     assert DISK in env.put(b"x").text
     env.wait(REPORT_TTL_S)
     assert env.put(b"x").ids
@@ -350,15 +344,16 @@ def test_a_report_holds_only_for_its_partitions_and_for_a_while(env: Leader) -> 
 
 def test_a_follower_reports_every_shortage_and_its_end(env: Leader) -> None:
     env.port.leading = False
+    env.port.members = lambda: [Member(f"node{n}", n, True) for n in (1, 2)]
     env.plugin.on_leader(1, "node2", 8)
-    env.plugin.quotas.disk_bytes = env.plugin.quotas.memory_bytes = KIB
-    env.wait(SURVEY_S)
+    env.plugin.quotas.disk.limit = env.plugin.quotas.memory.limit = KIB
+    env.wait(TALLY_S)
     ((node, report),) = env.sent
-    assert isinstance(report, ReportShortage) and (node, report.groups) == ("node2", (1,))
-    assert [(one.setting, one.queue) for one in report.shortages] == [(MEMORY, "q"), (DISK, "q")]
-    env.plugin.quotas.disk_bytes = env.plugin.quotas.memory_bytes = 1 << 20
-    env.wait(SURVEY_S)
-    assert env.sent[1:] == [("node2", ReportShortage((), ()))]
+    assert node == "node2" and [one.limit for one in report.of("node1", 1)] == [MEMORY, DISK]
+    assert not report.groups, "a node of release 0.9 reads those as short of measured memory"
+    env.plugin.quotas.disk.limit = env.plugin.quotas.memory.limit = 1 << 20
+    env.wait(TALLY_S)
+    assert [report.of("node1", 1) for _, report in env.sent[1:]] == [[]]
 
 
 def test_puts_wait_while_bodies_wait_for_the_disk_and_long_queues_first() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.space import SURVEY_S
+from coterie.protocols.limits.admission import TALLY_S
 from coterie.protocols.migration import rules
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.messages import (
@@ -11,15 +11,12 @@ from coterie.protocols.queue.messages import (
     DropDeadLetters,
     Processed,
     Purge,
-    ReportShortage,
-    Shortage,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY
 from coterie.protocols.queue.state import queue as queue_module
 from coterie.protocols.queue.state.records import STEP
 
 from .test_space import consume
-from support.backlog_leader import BODIES, KIB, Leader
+from support.backlog_leader import BODIES, DISK, KIB, MEMORY, Leader
 from support.queue_partition import Partition
 
 LIMIT = 256 * KIB
@@ -32,21 +29,20 @@ def dead(env, name="q"):
 def fail_until_refused(env):
     while not isinstance(refusal := env.put(*[b"x"] * 50), Failure):
         consume(env, 50, REJECTED, reason_bytes=100)
-        env.wait(SURVEY_S)
+        env.wait(TALLY_S)
     return refusal
 
 
-@pytest.mark.parametrize("short", ["memory_bytes", "disk_bytes", MEMORY, DISK])
+@pytest.mark.parametrize("short", ["memory", "disk", MEMORY, DISK])
 def test_no_shortage_deletes_one(monkeypatch, short):
     monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
     env = Leader()
     env.put(*[b"x"] * 10)
     consume(env, 10, REJECTED)
     if short in (MEMORY, DISK):
-        shortage = Shortage(short, 100, free=-100, queue="q", bytes=200, can_drop=True)
-        env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+        env.hear(short, 100, free=-100)
     else:
-        setattr(env.plugin.quotas, short, 100)
+        getattr(env.plugin.quotas, short).limit = 100
     assert env.put(b"mail").code is Code.FULL
     env.wait(100)
     assert dead(env) == 10
@@ -61,25 +57,12 @@ def test_a_queue_that_is_full_of_them_refuses_only_its_own_puts():
     assert refusal.code is Code.FULL
     for words in ("'q'", f"{dead(env)} dead letters", "purge --dead", "dead_retention"):
         assert words in refusal.text
-    assert env.plugin.quotas.used()[MEMORY] < LIMIT
-    for _ in range(10):  # far more than a small queue's allowance
+    assert env.used(MEMORY) < LIMIT
+    for _ in range(5):  # far more than a small queue's allowance
         assert env.put(*BODIES[:8], name="short").ids
-    assert len(consume(env, 80, queue="short")) == 80
+    assert len(consume(env, 80, queue="short")) == 40
     env.request(Purge("q", dead=True))
-    env.wait(SURVEY_S)
-    assert env.put(b"x").ids
-
-
-@pytest.mark.slow
-def test_dead_letters_that_fit_in_the_reserve_refuse_no_put():
-    env = Leader()
-    for _ in range(20):
-        env.put(*[b"x"] * 100)
-        consume(env, 100, REJECTED)
-    usage = env.table.queues["q"].store.usage
-    limit = 8 * (usage.fixed + usage.resident + 16 * KIB)
-    shortage = Shortage(MEMORY, limit, free=limit // 10, queue="other", bytes=limit // 2)
-    env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+    env.wait(TALLY_S)
     assert env.put(b"x").ids
 
 
@@ -88,14 +71,14 @@ def test_a_failing_backlog_waits_on_disk_until_they_are_purged():
     env, backlog = Leader(memory_bytes=LIMIT), 6_000
     for _ in range(backlog // 100):
         assert env.put(*[b"x"] * 100).ids
-        env.wait(SURVEY_S)
+        env.wait(TALLY_S)
     while consume(env, 50, REJECTED, reason_bytes=100):
-        assert env.plugin.quotas.used()[MEMORY] < 1.5 * LIMIT
+        assert env.used(MEMORY) < 1.5 * LIMIT
     assert 0 < dead(env) == backlog - env.table.queues["q"].store.length < backlog
     assert env.put(b"other", name="short").ids
     assert consume(env, 1, queue="short") == [b"other"]
     env.request(Purge("q", dead=True))
-    env.wait(SURVEY_S)
+    env.wait(TALLY_S)
     assert consume(env, 1) == [b"x"]
 
 
@@ -103,20 +86,18 @@ def test_a_smaller_follower_holds_the_backlog_back_too():
     env = Leader()
     env.put(*[b"x"] * 20)
     consume(env, 10, REJECTED)
-    shortage = Shortage(MEMORY, KIB, free=-KIB, queue="q", bytes=2 * KIB)
-    env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+    env.hear(MEMORY, KIB, free=-KIB)
     assert consume(env, 1) == []
-    env.plugin.on_message("node2", ReportShortage((), ()))
+    env.hear(MEMORY, KIB, free=KIB)
     assert consume(env, 1) == [b"x"]
 
 
-@pytest.mark.parametrize(("free", "delivered"), [(-24 * KIB, [b"x"]), (-64 * KIB, [])])
-def test_few_dead_letters_hold_a_backlog_back_only_once_no_memory_is_left(free, delivered):
+@pytest.mark.parametrize(("free", "delivered"), [(KIB, [b"x"]), (-KIB, [])])
+def test_dead_letters_hold_a_backlog_back_only_once_no_memory_is_left(free, delivered):
     env = Leader()
     env.put(*[b"x"] * 30)
-    consume(env, 20, REJECTED)  # between the allowance and the reserve
-    shortage = Shortage(MEMORY, 64 * KIB, free=free, queue="other", bytes=64 * KIB)
-    env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+    consume(env, 20, REJECTED)
+    env.hear(MEMORY, 64 * KIB, free=free)
     assert consume(env, 1) == delivered
 
 

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
+from coterie.protocols.limits.catalog import reserve_of
 from coterie.protocols.queue.messages import REJECTED, Settlement
-from coterie.protocols.queue.plugin import MEMORY_BYTES
-from coterie.protocols.queue.quotas import RESIDENT_DIVISOR, reserve_of
+from coterie.protocols.queue.quotas import MEMORY_BYTES, RESIDENT_DIVISOR
 
 from support.queue_partition import SECOND, Partition
 from support.releases import ROOT

@@ -1,5 +1,7 @@
 """Puts, leases and statistics while a replica has measured that it is short of memory."""
 
+import random
+
 import pytest
 
 from coterie.clients.queues.diagnosis import diagnose
@@ -7,9 +9,9 @@ from coterie.nodes.admin.diagnosis.limits import held_back_queues
 from coterie.nodes.admin.report import decode
 from coterie.nodes.engine.memory_gate import memory_failures
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.space import SURVEY_S
-from coterie.protocols.plugin import MemoryShortage, Request
-from coterie.protocols.queue import quotas
+from coterie.protocols.limits.admission import TALLY_S
+from coterie.protocols.plugin import Failure, Request, Shortage
+from coterie.protocols.queue import rations
 from coterie.protocols.queue.delivery.dispatcher import RECHECK_S
 from coterie.protocols.queue.messages import (
     ACK,
@@ -29,13 +31,11 @@ from coterie.protocols.queue.messages import (
     Put,
     PutSchedule,
     QueueSettings,
-    ReportShortage,
     RescheduleMessages,
     Row,
     ScheduleRow,
     Settle,
     Settlement,
-    Shortage,
     Take,
     WatchCondition,
     WatchQueues,
@@ -44,14 +44,19 @@ from coterie.protocols.queue.plugin import EXPIRIES_MAX
 from coterie.protocols.queue.state.records import QUEUE_BYTES, STEP
 from coterie.protocols.queue.state.table import POSTPONED_US
 
-from support.backlog_leader import KIB, Leader
+from support.backlog_leader import KIB, MEMORY, Leader
 from support.queue_leader import come, put, update_credit
 from support.queue_partition import SECOND
 
 FEW_QUEUES, RATION = 8, 10
 ALLOWANCE = FEW_QUEUES * QUEUE_BYTES
-SHORT = MemoryShortage("node2", is_exhausted=False, has_lasted=True, allowance=ALLOWANCE)
-EXHAUSTED = MemoryShortage("node2", is_exhausted=True, has_lasted=True, allowance=ALLOWANCE)
+
+
+def short(allowance=ALLOWANCE, **fields):
+    return Shortage("node2", "memory", 4 * allowance, **fields)
+
+
+SHORT, EXHAUSTED = short(), short(is_exhausted=True)
 LATER = {"delay_us": 900 * SECOND}
 KEY = (b"k" * 16, 1)
 
@@ -63,11 +68,16 @@ class Node(Leader):
         self.port.memory_shortage = lambda group: self.shortage
 
     def admits(self, operation, key=None):
-        """Whether the engine would pass it to the plugin."""
+        """Whether the engine and the plugin would propose it."""
         request = Request("queue", 99, 0, 1, 0, 0, [1], [operation])
         request.keys = key and {1: key}
-        refused = memory_failures(request, self.plugin, self.group.replica, self.shortage)
-        assert all(failure.code is Code.FULL for failure in refused.values())
+        refused = [
+            *memory_failures(request, self.plugin, self.group.replica, self.shortage).values()
+        ]
+        if not refused and type(operation) is Put:
+            refused = list(filter(None, [self.plugin._validate(request, operation)]))
+            self.plugin._unreserve(self.plugin._puts)
+        assert all(failure.code is Code.FULL for failure in refused)
         return not refused
 
     def has_room(self, name, total):
@@ -95,7 +105,7 @@ class Node(Leader):
 
 @pytest.fixture
 def env(monkeypatch):
-    monkeypatch.setattr(quotas, "RATION_MAX", RATION)
+    monkeypatch.setattr(rations, "RATION_MAX", RATION)
     return Node()
 
 
@@ -114,12 +124,12 @@ def test_an_exhausted_node_lets_a_worker_declare_only_a_queue_that_exists(env, d
     assert env.admits(declare("q"))
     assert not env.admits(declare("new"))
     assert not env.admits(put(b"x"))
-    assert env.admits(put(b"x", name="new")), "its client must learn that the queue is missing"
+    assert not env.admits(put(b"x", name="new"))
 
 
 def test_a_put_is_delayed_with_the_declaration_of_its_queue(env):
     """Otherwise its client would give up, and report that there is no such queue."""
-    shortage = MemoryShortage("node2", is_exhausted=True, has_lasted=False, allowance=ALLOWANCE)
+    shortage = short(is_exhausted=True, has_lasted=False)
     env.shortage = shortage
     operations = [Declare("new", QueueSettings()), put(b"x", name="new")]
     request = Request("queue", 99, 0, 1, 0, 0, [1, 2], operations)
@@ -136,45 +146,84 @@ def test_the_repeat_of_a_keyed_put_passes_in_flight_and_afterwards(env):
     assert not env.admits(put(b"x"), (b"o" * 16, 1))
 
 
-def test_a_program_with_many_small_queues_leaves_the_reserve_to_others(env):
-    for number in range(FEW_QUEUES + 1):
+def test_the_repeat_of_a_put_gets_its_result(env):
+    env.port.request([put(b"x")], first=900)
+    env.rest()
+    first = env.port.responded()
+    env.shortage = EXHAUSTED
+    env.port.request([put(b"x")], first=900)
+    env.rest()
+    assert env.port.responded() == first and env.table.queues["q"].store.count == 1
+
+
+def test_empty_queues_count_only_when_another_is_created(env):
+    for number in range(10 * FEW_QUEUES):
         env.declare(f"tenant.{number}")
     env.shortage = SHORT
+    assert env.admits(put(b"x" * 30_000, name="tenant.1", ttl_us=SECOND))
+    assert env.admits(schedule(queue="tenant.2"))
     assert not env.admits(Declare("tenant.new", QueueSettings()))
-    assert not env.admits(put(b"x", name="tenant.1"))
     assert env.admits(Declare("mail.new", QueueSettings()))
-    assert env.admits(put(b"x", **LATER))
 
 
-def test_the_queues_of_a_prefix_share_one_allowance(env):
-    names = [f"shop.{number}" for number in range(4)]
-    for name in names:
-        env.declare(name)
-    env.shortage = SHORT
-    for name in names:
-        while env.admits(one := put(b"x" * 100, name=name, **LATER)):
-            env.request(one)
-    assert 0 < env.table.shared.bytes + len(names) * QUEUE_BYTES <= ALLOWANCE
-    assert all(env.table.queues[name].store.delayed for name in names)
+def fill(env, name):
+    """Put messages in long groups, which weigh more than their estimate."""
+    for number in range(1_000):
+        group = random.Random(number).randbytes(127).hex()
+        if isinstance(env.put(*[b"x"] * 4, name=name, group=group, **LATER), Failure):
+            return number
+    raise AssertionError("the queue does not become full")
 
 
-def test_a_long_queue_takes_only_plain_messages_and_only_while_their_room_lasts():
-    env = Node(memory_bytes=128 * KIB)
-    env.put(*[b"x"] * 300)
-    env.shortage = MemoryShortage("node2", False, has_lasted=True, allowance=QUEUE_BYTES)
-    assert not env.admits(put(b"x", **LATER))
-    assert env.admits(put(b"x"))
-    env.shortage = None
-    while env.table.queues["q"].store.fresh.index_bytes() < 16 * KIB:
-        assert env.put(*[b"x"] * 100).ids
-    env.wait(SURVEY_S)
-    env.shortage = MemoryShortage("node2", False, has_lasted=True, allowance=QUEUE_BYTES)
-    assert not env.admits(put(b"x"))
+@pytest.mark.parametrize("pause_s", [0, TALLY_S])
+def test_the_small_queues_of_a_prefix_share_a_third_of_the_reserve(env, pause_s):
+    env.declare(*[f"shop.{number}" for number in range(8)])
+    env.shortage = shortage = short(8 * KIB)
+    for number in range(8):
+        fill(env, f"shop.{number}")
+        env.wait(pause_s)
+    held = sum(queue.store.usage.fixed for queue in env.table.queues.values())
+    assert shortage.allowance < held < shortage.reserve // 2
+    assert env.put(b"x", **LATER).ids
+
+
+def test_a_large_queue_does_not_stop_the_others_of_its_prefix(env):
+    env.declare("shop.reports", "shop.mail")
+    env.put(*[b"x"] * 200, name="shop.reports", **LATER)
+    env.shortage = short(2 * KIB)
+    assert not env.admits(put(b"x", name="shop.reports"))
+    assert env.admits(put(b"x", name="shop.mail", **LATER))
+
+
+def test_a_busy_queue_that_stays_short_stays_small(env):
+    env.shortage = short(2 * KIB)
+    for _ in range(50):
+        assert env.put(b"x", ttl_us=900 * SECOND).ids
+        env.ask()
+        env.settle(ACK)
+
+
+def test_a_plain_backlog_counts_only_with_its_index(env):
+    env.shortage = short(16 * KIB)
+    while not isinstance(refusal := env.put(*[b"x" * 100] * 100), Failure):
+        env.wait(TALLY_S)
+    store = env.table.queues["q"].store
+    assert refusal.code is Code.FULL and "short of memory" in refusal.text
+    assert store.bytes > 5 * 16 * KIB and store.usage.fixed < 18 * KIB
+
+
+def test_a_refusal_names_the_queue_that_has_filled_the_memory():
+    env = Node(memory_bytes=0)
+    env.put(*[b"x"] * 300, **LATER)
+    env.shortage = short(KIB)
+    assert "holds" not in env.put(b"x").text, "other data has filled it"
+    env.allowances.unused.set_limit(4 * KIB)
+    assert "queue 'q' holds" in env.put(b"x").text
 
 
 @pytest.mark.parametrize(
     ("shortage", "options", "total"),
-    [(SHORT, LATER, 1), (SHORT, LATER, ALLOWANCE), (EXHAUSTED, LATER, 1), (EXHAUSTED, {}, 1)],
+    [(SHORT, LATER, 1), (short(100), LATER, 1), (EXHAUSTED, LATER, 1), (EXHAUSTED, {}, 1)],
 )
 def test_a_waiting_producer_hears_of_room_only_if_its_put_would_pass(env, shortage, options, total):
     env.shortage = shortage
@@ -203,16 +252,15 @@ def test_a_queue_with_many_leases_goes_on_with_each_ack(env, options):
 
 def test_the_queues_own_limit_bounds_leases_too(env):
     env.put(*[b"x"] * 50)
-    env.plugin.quotas.memory_bytes = env.table.shared.memory - 1
-    env.plugin.quotas.spills = False
-    env.wait(SURVEY_S)
+    env.plugin.quotas.memory.limit = env.table.shared.memory * 9 // 8
+    env.plugin.quotas.tables.spills = False
+    env.wait(TALLY_S)
     assert [env.ask(), env.ask()] == [RATION, 0]
 
 
-def test_the_queues_share_one_ration_once_a_follower_has_overdrawn_their_limit(env):
+def test_the_queues_share_one_ration_once_a_follower_has_exceeded_their_limit(env):
     env.put(*[b"x"] * 50)
-    overdrawn = Shortage(quotas.MEMORY, 64 * KIB, free=-64 * KIB, queue="other", bytes=KIB)
-    env.plugin.on_message("node2", ReportShortage((1,), (overdrawn,)))
+    env.hear(MEMORY, 64 * KIB, free=-64 * KIB)
     assert env.ask() == RATION // len(env.table.queues) < RATION
 
 
@@ -255,7 +303,7 @@ def test_dead_letters_hold_a_backlog_back_on_an_exhausted_node(env):
     env.put(*[b"x"] * 201)
     env.ask(count=200)
     env.settle(REJECTED)
-    env.shortage = MemoryShortage("node2", is_exhausted=True, has_lasted=True, allowance=KIB)
+    env.shortage = short(KIB, is_exhausted=True)
     assert env.ask() == 0
     assert "queue purge --dead" in diagnose(env.stats()).next_step
     env.request(Purge("q", dead=True))
@@ -356,10 +404,10 @@ def test_only_a_small_queue_may_split_its_backlog_on_a_short_node(env):
     assert env.table.queues["q"].store.usage.sealed
     env.shortage = SHORT
     split = next(n for n in range(1, 400, 2) if not cancels(env, ids[n]))
-    assert split > 1 and env.table.queues["q"].store.usage.fixed < ALLOWANCE
+    assert split > 1 and env.table.queues["q"].store.usage.fixed < ALLOWANCE + KIB
     assert not env.admits(RescheduleMessages("q", (ids[split],), delay_us=SECOND))
     assert not env.admits(schedule()) and env.admits(schedule(queue="short"))
-    assert not env.admits(Put("q", (Row(b"x"),), key="key")) and env.admits(put(b"x"))
+    assert not env.admits(Put("q", (Row(b"x"),), key="key"))
 
 
 def cancels(env, message):

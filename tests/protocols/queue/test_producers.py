@@ -241,6 +241,7 @@ def test_deleting_the_queue_wakes_all(env):
 
 
 def test_a_put_that_the_nodes_cannot_hold_stops_nobody(env):
+    env.plugin.quotas.disk.limit = 1 << 30
     env.watch(ANN, bytes=1 << 40)
     env.line_up(BOB)
     env.free(2)
@@ -289,7 +290,9 @@ def test_a_large_put_keeps_its_place_while_the_room_is_only_promised(env):
 def test_a_poll_on_full_nodes_does_not_visit_the_other_waits(env, monkeypatch):
     env.free()
     checks = []
-    monkeypatch.setattr(env.plugin.quotas, "has_room", lambda *args: bool(checks.append(args)))
+    monkeypatch.setattr(
+        env.plugin.quotas, "limit_reached", lambda *args: checks.append(args) or "x"
+    )
     clients = range(100, 150)
     env.line_up(*clients)
     assert len(checks) <= 2 * len(clients)

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.clients.queues.calendar import next_match
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure, MemoryShortage
+from coterie.protocols.plugin import Failure, Shortage
 from coterie.protocols.queue.delivery.schedule_runs import RUNS_MAX, SLEEP_MAX_S
 from coterie.protocols.queue.messages import (
     ACK,
@@ -31,7 +31,7 @@ from support.queue_partition import SECOND
 
 HOUR_S, DAY_S = 3_600, 86_400
 MIDNIGHT_US = 20_000 * DAY_S * SECOND
-EXHAUSTED = MemoryShortage("node2", is_exhausted=True, has_lasted=True, allowance=0)
+EXHAUSTED = Shortage("node2", "memory", reserve=0, is_exhausted=True)
 
 
 class Leader(Harness):

@@ -1,11 +1,13 @@
 """Allowances, the reclaiming of dead bytes, and how much of a backlog is read."""
 
 import random
+import string
 
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.limits.space import SURVEY_S
+from coterie.protocols.limits.admission import TALLY_S
+from coterie.protocols.limits.catalog import allowance_of
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
@@ -15,17 +17,13 @@ from coterie.protocols.queue.messages import (
     ROOM,
     DeleteQueue,
     Put,
-    ReportShortage,
     Row,
     Settle,
     Settlement,
-    Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY, allowance_of
-from coterie.protocols.records import Member
 
-from support.backlog_leader import BODIES, KIB, Leader
+from support.backlog_leader import BODIES, DISK, KIB, MEMORY, Leader
 from support.queue_leader import come, put
 from support.queue_partition import SECOND
 
@@ -49,13 +47,13 @@ def consume(env, count, verb=ACK, queue="q", reason_bytes=0):
     return [one.body for one in got]
 
 
-def fill_short_queues(env, count, **row):
+def fill_short_queues(env, count, names="s{}".format, **row):
     for number in range(count):
-        env.declare(f"s{number}")
-        env.wait(SURVEY_S)
+        env.declare(names(number))
+        env.wait(TALLY_S)
         for _ in range(3):
-            env.put(BODIES[0], name=f"s{number}", **row)
-    env.wait(SURVEY_S)
+            env.put(BODIES[0], name=names(number), **row)
+    env.wait(TALLY_S)
 
 
 def test_dedup_ids_do_not_use_up_an_allowance():
@@ -64,57 +62,57 @@ def test_dedup_ids_do_not_use_up_an_allowance():
     for number in range(100):
         assert env.put(b"order", name="short", dedup_id=str(number)).ids
         assert consume(env, 1, queue="short") == [b"order"]
-        env.wait(SURVEY_S)
-    assert env.plugin.quotas.used()[MEMORY] > 128 * KIB
+        env.wait(TALLY_S)
+    assert env.used(MEMORY) > 128 * KIB
 
 
 def test_other_workers_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
     env.put(*[b"x"] * 2_000)
-    env.plugin.quotas.memory_bytes *= 100  # or the queue would hold its backlog back
+    env.plugin.quotas.memory.limit *= 100  # or the queue would hold its backlog back
     for _ in range(2):
         consume(env, 1_000, REJECTED, reason_bytes=200)
-    env.plugin.quotas.memory_bytes = 128 * KIB
-    assert env.plugin.quotas.used()[MEMORY] > 4 * 128 * KIB
+    env.plugin.quotas.memory.limit = 128 * KIB
+    assert env.used(MEMORY) > 4 * 128 * KIB
     assert env.put(*BODIES[:2], name="short").ids
 
 
 @pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, LATER)])
-def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
+def test_the_small_queues_of_one_prefix_leave_the_reserve_to_others(setting, row):
     env = Leader(memory_bytes=128 * KIB)
-    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    env.plugin.quotas.disk.limit = 128 * KIB if setting == DISK else 1 << 30
     env.fill(**row)
     fill_short_queues(env, 100, **row)
-    assert env.plugin.quotas.used()[setting] <= (128 if setting == DISK else 192) * KIB
+    assert env.used(setting) <= 128 * KIB
     assert env.put(b"hello", name="short").ids
 
 
-def test_a_limit_from_the_pool_has_a_small_overdraft():
-    env = Leader(memory_bytes=128 * KIB)
-    env.allowances.queues.set_limit(128 * KIB)
-    env.allowances.queue_overdraft.set_limit(8 * KIB)
-    env.fill(**LATER)
-    for number in range(30):
-        env.declare(f"s{number}")
-        env.wait(SURVEY_S)
-        results = [env.put(BODIES[0], name=f"s{number}", **LATER) for _ in range(2)]
-    assert all(isinstance(result, Failure) for result in results)
-
-
-def test_the_hard_cap_counts_only_on_a_majority():
+def test_a_follower_with_a_full_disk_stops_no_small_queue():
     env = Leader()
-    env.port.members = lambda: [Member(f"node{n}", n, True) for n in (1, 2, 3)]
-    fill_short_queues(env, 10)
-    report = ReportShortage((1,), (Shortage(DISK, 128 * KIB, free=-KIB, queue="q", bytes=1),))
-    env.plugin.on_message("node2", report)
+    fill_short_queues(env, 10, names="abcdefghij".__getitem__)
+    env.hear(DISK, 128 * KIB, free=-64 * KIB)
     assert env.put(BODIES[0], name="short").ids
-    env.plugin.on_message("node3", report)
-    assert env.put(BODIES[0], name="short").code is Code.FULL
+
+
+def test_a_large_queue_beyond_the_limit_stops_no_small_queue():
+    env = Leader()
+    env.put(*BODIES * 8)
+    env.plugin.quotas.disk.limit = 128 * KIB
+    assert env.put(b"x").code is Code.FULL
+    assert env.put(BODIES[0], name="short").ids
+
+
+def test_the_small_queues_of_all_prefixes_take_at_most_the_reserve():
+    env = Leader()
+    env.plugin.quotas.disk.limit = 128 * KIB
+    env.fill()
+    fill_short_queues(env, 26, names=string.ascii_uppercase.__getitem__)
+    assert 124 * KIB < env.used(DISK) <= 132 * KIB
 
 
 def test_puts_in_flight_count_towards_an_allowance():
     env = Leader()
-    env.plugin.quotas.disk_bytes = 128 * KIB
+    env.plugin.quotas.disk.limit = 128 * KIB
     env.fill()
     for _ in range(8):
         env.send(put(BODIES[0], name="short"))
@@ -125,21 +123,25 @@ def test_puts_in_flight_count_towards_an_allowance():
 @pytest.mark.parametrize("row", [LATER, {"group": "g"}, {"headers": (("", ""),) * 9, **LATER}])
 def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
     env = Leader(memory_bytes=32 * KIB)
+    while not isinstance(env.put(*[b"x"] * 4, **row), Failure):
+        pass
     outcomes = set()
-    for _ in range(160):
-        (status,) = env.request(WatchCondition("q", ROOM, 4, 4))
-        outcomes.add((status.met, not isinstance(env.put(*[b"x"] * 4, **row), Failure)))
+    for limit in range(32, 64):
+        env.plugin.quotas.memory.limit = limit * KIB
+        for _ in range(4):
+            (status,) = env.request(WatchCondition("q", ROOM, 4, 4))
+            outcomes.add((status.met, not isinstance(env.put(*[b"x"] * 4, **row), Failure)))
     assert outcomes == {(True, True), (False, False)}
 
 
 @pytest.mark.parametrize("setting", [DISK, MEMORY])
 def test_full_says_when_dead_letters_hold_the_space(setting):
     env = Leader(memory_bytes=32 * KIB if setting == MEMORY else 1 << 20)
-    env.plugin.quotas.disk_bytes = 256 * KIB
+    env.plugin.quotas.disk.limit = 256 * KIB
     assert "dead" not in env.fill().text
-    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    env.plugin.quotas.disk.limit = 128 * KIB if setting == DISK else 1 << 30
     consume(env, 200, REJECTED, reason_bytes=200)
-    env.wait(SURVEY_S)
+    env.wait(TALLY_S)
     text = env.put(b"x").text
     assert setting in text and "200 dead letters" in text and "purge --dead" in text
 
@@ -153,11 +155,10 @@ def test_dead_bytes_are_reclaimed_in_a_shortage(short):
     assert len(files.uses) == 1
     env.request(DeleteQueue("short"))
     if short == "leader":
-        env.plugin.quotas.disk_bytes = 44 * KIB
+        env.plugin.quotas.disk.limit = 44 * KIB
     for _ in range(4):
         if short == "follower":
-            shortage = Shortage(DISK, 44 * KIB, free=KIB, queue="q", bytes=1)
-            env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+            env.hear(DISK, 44 * KIB, free=KIB)
         env.wait(2.1)
     assert files.ledger.bytes // 1_000 == (34 if short else 40)
     assert consume(env, 40) == BODIES[:34]
@@ -212,29 +213,18 @@ def test_a_row_that_was_damaged_after_its_block_was_read_is_not_delivered():
     assert env.received() == BODIES[1:2]
 
 
-@pytest.mark.parametrize("name", ["q", "short"])
-def test_delayed_messages_leave_plain_ones_a_bounded_part_of_the_memory(name):
+def test_delayed_messages_leave_other_queues_a_plain_backlog_whose_index_is_small():
     env = Leader(memory_bytes=128 * KIB)
     env.fill(**LATER)
+    assert env.put(b"x").code is Code.FULL
     accepted = 0
-    while not isinstance(env.put(*BODIES[:8], name=name), Failure):
+    while not isinstance(env.put(*BODIES[:8], name="short"), Failure):
         accepted += 8_000
-        env.wait(SURVEY_S)
-        assert env.plugin.quotas.used()[MEMORY] < 144 * KIB
-    assert accepted > 20 * allowance_of(128 * KIB)
-    wait = WatchCondition(name, ROOM, 8, 8_000)
+        env.wait(TALLY_S)
+        assert env.used(MEMORY) < 128 * KIB
+    assert accepted > 5 * allowance_of(128 * KIB)
+    wait = WatchCondition("short", ROOM, 8, 8_000)
     assert not env.request(wait)[0].met
-    consume(env, 60, queue=name)
-    env.wait(SURVEY_S)
+    consume(env, 60, queue="short")
+    env.wait(TALLY_S)
     assert env.request(wait)[0].met
-
-
-def test_delayed_messages_on_a_full_disk_leave_their_queue_its_allowance():
-    env = Leader()
-    env.plugin.quotas.disk_bytes = 128 * KIB
-    env.fill(**LATER)
-    for _ in range(10):
-        assert env.put(BODIES[0]).ids
-        assert consume(env, 1) == BODIES[:1]
-    env.fill()
-    assert env.put(BODIES[0], name="short").ids

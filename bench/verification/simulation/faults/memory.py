@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from .....protocols.limits.memory import MemoryUse
+from .....protocols.limits.shortages import Level
 from .....protocols.placement.messages import Capacity
 from .....protocols.placement.plugin import PlacementPlugin
 from .....protocols.raft.plugin import Raft
@@ -44,9 +44,9 @@ class MemoryFaults:
         if not faults.scheduler.asleep:
             used = LIMIT_BYTES + source.choice((-1, 1))
             faults.count("short_of_memory", node.name)
-            node.measure(MemoryUse(used, LIMIT_BYTES, source.choice(RESERVES_BYTES)))
+            node.measure(Level(used, LIMIT_BYTES, source.choice(RESERVES_BYTES)))
             ends_s = faults.scheduler.now + source.random() * SHORTAGE_MAX_S
-            faults.scheduler.at(ends_s, node.measure, MemoryUse())
+            faults.scheduler.at(ends_s, node.measure, Level())
         self._later_shortage()
 
     def _later_step(self) -> None:

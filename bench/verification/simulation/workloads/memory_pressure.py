@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .....protocols.mesi.plugin import MesiPlugin
-from .....protocols.queue.plugin import MEMORY_BYTES, QueuePlugin
+from .....protocols.queue.plugin import QueuePlugin
 from ..node import SimulatedNode
 from .process import Process
 
@@ -20,14 +20,14 @@ async def squeeze(process: Process) -> None:
             return
         node = source.choice(list(checker.nodes.values()))
         _set_limit(node, source.choice((1, 3_000)))
-        scheduler.at(scheduler.now + source.random() * LASTS_MAX_S, _set_limit, node, MEMORY_BYTES)
+        scheduler.at(scheduler.now + source.random() * LASTS_MAX_S, _set_limit, node, 0)
 
 
 def _set_limit(node: SimulatedNode, limit: int) -> None:
     if node.engine is not None:
         plugin = node.engine.called(QueuePlugin.name)
         assert isinstance(plugin, QueuePlugin)
-        plugin.quotas.memory_bytes = limit
+        plugin.quotas.memory.limit = limit
 
 
 async def squeeze_caches(process: Process) -> None:
