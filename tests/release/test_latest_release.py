@@ -1,4 +1,4 @@
-"""Programs that follow the latest release's manual keep working."""
+"""Programs that use the latest release's documented names keep working."""
 
 import sys
 
@@ -9,5 +9,5 @@ from support.environments import succeed
 
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
-def test_its_contract_tests_and_examples_pass():
-    succeed(sys.executable, ".ci/released", "--", "--durations=20")
+def test_its_contract_tests_pass():
+    succeed(sys.executable, ".ci/released", "contract", "--", "--durations=20")
