@@ -433,9 +433,13 @@ class ClaimIndex:
         return None
 
     def oldest_once(self, session: SessionId, name: str) -> int:
-        """Return the number of the oldest claim, or 0. If any is granted, that one is."""
-        numbers = self.once.get((session, name))
-        return numbers[0] if numbers else 0
+        """Return the number of the oldest confirmed grant, or else of the oldest claim, or 0.
+
+        Nobody has the token of an unconfirmed grant yet, so a release is not meant for that one.
+        """
+        numbers, claims = self.once.get((session, name), ()), self.claims.get(session, {})
+        confirmed = (one for one in numbers if claims[one].token and not claims[one].requesters)
+        return next(confirmed, numbers[0] if numbers else 0)
 
     def _remove_once(self, claim: Claim) -> None:
         numbers = self.once[claim.session, claim.name]

@@ -539,6 +539,19 @@ def test_an_unconfirmed_grant_ends_with_its_last_requester(
     assert not holders(group, "a")
 
 
+def test_a_release_takes_no_shared_grant_that_another_request_has_yet_to_confirm(group) -> None:
+    older, newer = (Acquire("a", shared=True, once=True, request_id=id) for id in (b"1", b"2"))
+    held = group.act(SECOND, ALICE, Acquire("a"))
+    group.act(FIRST, BOB, older)
+    group.act(SECOND, BOB, newer)
+    group.act(SECOND, ALICE, Release("a", held.grant))
+    token = group.act(SECOND, BOB, newer).token
+    group.act(SECOND, BOB, Release("a", 0, token=token))
+    assert holders(group, "a") == [group.owned[BOB]]
+    crash(group, FIRST)
+    assert not holders(group, "a")
+
+
 def test_at_version_10_a_grant_needs_no_confirmation(group: ProxyGroup) -> None:
     """The gateways of 0.9 send none."""
     group.replica.moment.cluster_version = 10
