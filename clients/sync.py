@@ -143,7 +143,8 @@ class Client:
 
         A deadlock victim is retried after a random pause. It keeps its first id, so it ages and
         cannot be chosen forever. The function is also retried if a lock block in it was the victim
-        of a cycle through the transaction's locks. Raises `Deadlock` after `attempts` tries.
+        of a cycle through the transaction's locks. Raises `Deadlock` after `attempts` tries, or at
+        once if the cycle passes through a lock block around this call.
         """
         return run_blocking(self._transaction, time.sleep, function, attempts)
 

@@ -357,9 +357,15 @@ class AsyncTransaction:
             return timeout_error(name, max(limit, 0.0), self._driver.outage)
         return error
 
-    def _is_part_of(self, deadlock: Deadlock) -> bool:
-        """Whether it was the victim, or held a lock in the cycle of a victim that it encloses."""
+    def _may_resolve(self, deadlock: Deadlock) -> bool:
+        """Whether a repeat could succeed. Call it in the caller's thread or task.
+
+        That needs this transaction to be the victim, or to have held a lock in the victim's cycle.
+        If the cycle passes through a block around it, that block would keep its lock.
+        """
         holders = [holder for _, holder, _ in deadlock.cycle]
+        if any(owner in holders for owner in self._enclosing()):
+            return False
         return self._failure is not None or self._number in holders
 
     def _undo_begin(self) -> None:
@@ -427,7 +433,7 @@ async def run(
                 result = function(transaction)
                 return await result if inspect.isawaitable(result) else result
         except Deadlock as error:
-            pause = next(waiting, None) if transaction._is_part_of(error) else None
+            pause = next(waiting, None) if transaction._may_resolve(error) else None
             if pause is None:
                 raise
         first = first or transaction.id
@@ -451,7 +457,7 @@ def run_blocking(
                 refuse_awaitable(result, "the argument of Client.run")
                 return result
         except Deadlock as error:
-            pause = next(waiting, None) if transaction._impl._is_part_of(error) else None
+            pause = next(waiting, None) if transaction._impl._may_resolve(error) else None
             if pause is None:
                 raise
         first = first or transaction.id

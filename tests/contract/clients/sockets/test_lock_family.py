@@ -173,6 +173,15 @@ def test_a_deadlock_of_nested_blocks_and_transactions_has_one_victim(
     assert client.locks(name) == []
 
 
+def test_run_does_not_repeat_a_deadlock_with_the_block_around_it(
+    client: coterie.Client, name: str
+) -> None:
+    attempts: list[object] = []
+    with client.lock(name), pytest.raises(coterie.Deadlock):
+        client.run(lambda t: attempts.append(t) or t.lock(name, timeout=DEADLINE_S))
+    assert len(attempts) == 1
+
+
 def test_run_repeats_a_transaction_whose_block_was_the_victim(
     cluster: coterie.LocalCluster, name: str
 ) -> None:
