@@ -1,10 +1,10 @@
 """Finds a *cut* for a backup: the commit indexes that all groups had at one instant.
 
-The leader of group 0 asks twice. First each node reports the term and commit index of the groups
-that it leads. The instant is when those reports cover every group. Then each leader confirms that
-its index is still the same, and with a read round, that nobody has replaced it. So at that instant
-each group had committed exactly that far. A write returns, and a read sees it, only once it is
-committed. Hence a cut with a write also has all that anyone had seen before that write began.
+The command picks a node, which asks twice. First each node reports the term and commit index of
+the groups that it leads. The instant is when those reports cover every group. Then each leader
+confirms that its index is still the same, and with a read round, that nobody has replaced it. So at
+that instant each group had committed exactly that far. A write returns, and a read sees it, only
+once it is committed. Hence a cut with a write also has all that anyone had seen before it began.
 
 A busy group would never confirm, so a node *holds* its commits between the two questions. That only
 helps an attempt to succeed. The proof needs no hold and no clock, so a hold may end by its timer.
@@ -39,6 +39,7 @@ ATTEMPT_HOLDS = 5
 """An attempt fails only after this many times that, which spaces the holds of the retries."""
 
 _RUNNING = Failure(Code.BUSY, "another backup is taking its cut; retry later")
+_NOT_JOINED = Failure(Code.BUSY, "this node does not know the partitions yet; retry later")
 
 
 @dataclass
@@ -97,16 +98,16 @@ class Cuts:
         if attempt is not None and now >= attempt.ends_at:
             self._finish(attempt, self._failure(attempt))
 
-    # --- on the leader of group 0 ---
+    # --- on the node that asks ---
 
-    def take(self, request: Request, group_count: int) -> None:
+    def take(self, request: Request, partitions: int) -> None:
         """Begin an attempt, and respond to the request when it ends."""
-        if self._attempt is not None:
-            self._port.reply(request, [_RUNNING])
+        if self._attempt is not None or not partitions:
+            self._port.reply(request, [_RUNNING if partitions else _NOT_JOINED])
             return
         cut, ends_at = self._port.random.getrandbits(63), self._port.now()
         ends_at += ATTEMPT_HOLDS * self._hold_s
-        attempt = self._attempt = _Attempt(cut, request, group_count, ends_at)
+        attempt = self._attempt = _Attempt(cut, request, 1 + partitions, ends_at)
         for member in self._port.members():
             if member.node != self._port.node:
                 self._tell(member.node, HoldCommits(cut))

@@ -34,6 +34,9 @@ class Site(Fleet):
         self.others = [node for node in self.nodes.values() if node is not self.coordinator]
         self.longest_put_s = 0.0
 
+    def ask_only_the_coordinator(self):
+        self.backups._leaders = lambda group, any_of=self.backups._leaders: any_of(group or CONTROL)
+
     def write(self, size=10, queues=9):
         host = self.clients.hosts["client9"] = SimulatedHost(
             self.cluster, "client9", random.Random(1)
@@ -92,6 +95,7 @@ def test_a_slow_node_costs_an_attempt_and_no_long_pause(site):
     site.write()
     slow, punctual = site.others
     group = raft(punctual).groups[site.led_by(punctual)]
+    site.ask_only_the_coordinator()
     site.network.clog(site.coordinator.name, slow.name, site.scheduler.now + 0.5)
     commits = []
     for after_s in (0.05, 0.15, PAUSE_MAX_S):  # The hold begins a moment after the request.
@@ -103,6 +107,7 @@ def test_a_slow_node_costs_an_attempt_and_no_long_pause(site):
 def test_a_hold_ends_when_the_node_that_asked_for_it_dies(site):
     site.write()
     site.network.node_delay_s = 0.01
+    site.ask_only_the_coordinator()
     holding = []
 
     def sample():
@@ -133,6 +138,14 @@ def test_a_backup_survives_a_failover_after_the_groups_copy(site, fault, monkeyp
     monkeypatch.setattr(site.backups, "cut", after_the_fault)
     assert site.backups.save().has_cut
     assert "backup_through_failover" in site.checkers.reached
+
+
+def test_a_backup_succeeds_while_the_link_between_two_leaders_is_cut(site):
+    site.write()
+    site.network.cut_both(site.coordinator.name, site.others[0].name, site.scheduler.now + 600)
+    site.wait(2)
+    assert site.leader(CONTROL) is site.coordinator and site.led_by(site.others[0])
+    assert site.backups.save().has_cut
 
 
 def test_a_new_leader_reports_no_index_before_it_has_committed(site):

@@ -172,7 +172,7 @@ class Backups:
 
     def _ask(self, group: GroupId, query: Query, kind: type[R]) -> R | None:
         response = None
-        for node in self._leaders(group):
+        for node in self._leaders(None if type(query) is TakeCut else group):
             response = self._request(node, group, query)
             if isinstance(response, kind):
                 return response
@@ -182,11 +182,12 @@ class Backups:
             raise Busy(response.text)
         raise Unavailable(f"no leader of group {group}: {response}")
 
-    def _leaders(self, group: GroupId) -> Iterator[str]:
-        """For each try, any node that believes that it leads the group."""
+    def _leaders(self, group: GroupId | None) -> Iterator[str]:
+        """For each try, any node that believes that it leads the group. Without one, any node."""
         end_s = self._scheduler.now + WAIT_S * self._slowdown
         while self._scheduler.now < end_s:
-            if names := [name for name, node in self._cluster.nodes.items() if node.leads(group)]:
+            nodes = self._cluster.nodes.items()
+            if names := [n for n, one in nodes if (one.up if group is None else one.leads(group))]:
                 yield self._random.choice(names)
             self._wait(RETRY_S)
 

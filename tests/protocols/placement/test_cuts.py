@@ -45,7 +45,7 @@ class Cluster:
         led = {"a": [(0, 1, 10)], "b": [(1, 1, 20), (2, 1, 30)], "c": []}
         self.nodes = {name: Node(self, name, positions) for name, positions in led.items()}
         self.a, self.b, self.c = self.nodes.values()
-        self.a.cuts.take(None, 3)
+        self.a.cuts.take(None, 2)
 
     def deliver(self, rounds=1):
         for _ in range(rounds):
@@ -112,14 +112,14 @@ def test_a_report_for_an_earlier_attempt_does_not_count(cluster):
     late, cluster.sent = cluster.sent, []
     cluster.wait(1.0)
     assert "no leader of group 1" in cluster.results.pop().text
-    cluster.a.cuts.take(None, 3)
+    cluster.a.cuts.take(None, 2)
     cluster.sent = late
     cluster.deliver()
     assert cluster.sent == []
 
 
 def test_a_second_backup_waits_for_the_first_attempt(cluster):
-    cluster.a.cuts.take(None, 3)
+    cluster.a.cuts.take(None, 2)
     assert cluster.results.pop().code is Code.BUSY
 
 
