@@ -56,6 +56,6 @@ def reference() -> str:
             f" A queue or cache is small if it holds at most {catalog.ALLOWANCE_BYTES / 2**20:g}"
             f" MiB and 1/{catalog.ALLOWANCE_DIVISOR} of the limit, and the small ones with its"
             f" prefix hold at most 1/{PREFIX_DIVISOR} of the reserve."
-            " Once the reserve is used up, small users are refused too.",
+            " Once small users have used up the reserve, they are refused too.",
         )
     )

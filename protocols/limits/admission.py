@@ -191,7 +191,8 @@ class Account:
             self._tallies = {}
         if allowance not in self._tallies:
             self._tallies[allowance], parts = self._count(allowance)
-            self._recount_at = now + max(TALLY_S, parts * TALLY_S_PER_PART)
+            if len(self._tallies) == 1:
+                self._recount_at = now + max(TALLY_S, parts * TALLY_S_PER_PART)
         return self._tallies[allowance]
 
     def _count(self, allowance: int) -> tuple[_Tally, int]:
@@ -212,5 +213,6 @@ class Account:
                 largest = Largest(name, share)
             # A large user does not count, so the rest of its prefix is served. One that has just
             # outgrown the allowance does, or a prefix could fill one queue after another.
-            prefixes[prefix] -= share if share > 2 * allowance else max(0, share - allowance)
+            is_large = share > allowance + allowance // 4
+            prefixes[prefix] -= share if is_large else max(0, share - allowance)
         return _Tally(prefixes.total(), prefixes, largest), count

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ..limits.catalog import Largest, reserve_of
+from ..limits.catalog import ALLOWANCE_BYTES, Largest, reserve_of
 from ..limits.shortages import Level
 from ..plugin import Port
 from ..replica.body_files import UNLIMITED
 from .state.queue import Queue
 from .state.records import RECORD_BYTES, ROW_BYTES
 from .state.table import QueueTable
+
+UNCOUNTED_DEDUP_BYTES = ALLOWANCE_BYTES
 
 PURGE_DEAD = (
     "redrive the dead letters, discard them with 'coterie queue purge --dead', or set the queue's"
@@ -107,10 +109,11 @@ class MemoryHoldings(_QueueHoldings):
         """The memory that a consumer can free, and the node cannot.
 
         So a plain backlog counts only with its index, because its bodies can go to disk.
-        Dedup ids do not count, because they outlast their messages.
+        The first dedup ids do not count, because they outlast their messages.
         """
         usage = queue.store.usage
-        return usage.fixed - queue.dedup.bytes + (0 if self._tables.spills else usage.resident)
+        fixed = usage.fixed - min(queue.dedup.bytes, UNCOUNTED_DEDUP_BYTES)
+        return fixed if self._tables.spills else fixed + usage.resident
 
     def _is_mostly_dead(self, queue: Queue) -> bool:
         store, dead = queue.store, len(queue.store.dead)

@@ -144,6 +144,9 @@ class _Run(msgspec.Struct):
         self.total += size(row)
 
 
+PLAIN_ROW = (0, MESSAGE_BYTES)
+
+
 class Queue:
     """Applies the queue's settings to its `MessageStore` and `DedupWindow`."""
 
@@ -180,8 +183,8 @@ class Queue:
         """By client: the real time at which it settled its last lease, if that was recent."""
         self.refused = (0, 0, 0)
         """The real time, count and bytes of the last put that found no room."""
-        self.refused_row = (0, MESSAGE_BYTES)
-        """The fixed memory and the overhead of each row of the last put that a node refused."""
+        self.refused_row = PLAIN_ROW
+        """The fixed memory and the overhead of each row of the last put, if it was refused."""
         self.crowd = (0.0, 0, 0)
         """Until when a count of many consumers is used, that count, and the idle ones."""
 

@@ -131,8 +131,10 @@ def test_the_small_caches_of_all_prefixes_stay_within_the_reserve():
     assert LIMIT + LIMIT // 9 < memory.measure_durable() <= LIMIT + LIMIT // 7
 
 
-def test_a_large_cache_does_not_stop_the_others_of_its_prefix():
+def test_large_caches_do_not_stop_the_others_of_their_prefix():
     cluster, _ = limited()
+    for cache in ("shop.carts", "shop.users"):
+        assert cluster.call(1, Set(cache, "k", bytes(11_000))).done
     assert fill(cluster, lambda n: "shop.pages")
     assert cluster.call(1, Set("shop.sessions", "k", bytes(5_000))).done
 
@@ -140,6 +142,7 @@ def test_a_large_cache_does_not_stop_the_others_of_its_prefix():
 def test_many_caches_are_visited_rarely(monkeypatch):
     cluster, _ = limited()
     fill(cluster)
+    assert cluster.call(1, Set("logins", "k", bytes(4_000))).done
     quotas, visits = cluster.plugins["n1"]._quotas, []
     monkeypatch.setattr(quotas, "parts", lambda: visits.append(1) or [("c", "c", 0)] * 50_000)
     for _ in range(8):

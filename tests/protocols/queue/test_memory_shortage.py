@@ -11,7 +11,7 @@ from coterie.nodes.engine.memory_gate import memory_failures
 from coterie.protocols.errors import Code
 from coterie.protocols.limits.admission import TALLY_S
 from coterie.protocols.plugin import Failure, Request, Shortage
-from coterie.protocols.queue import rations
+from coterie.protocols.queue import holdings, rations
 from coterie.protocols.queue.delivery.dispatcher import RECHECK_S
 from coterie.protocols.queue.messages import (
     ACK,
@@ -74,7 +74,7 @@ class Node(Leader):
         refused = [
             *memory_failures(request, self.plugin, self.group.replica, self.shortage).values()
         ]
-        if not refused and type(operation) is Put:
+        if not refused and isinstance(operation, Put | PutSchedule):
             refused = list(filter(None, [self.plugin._validate(request, operation)]))
             self.plugin._unreserve(self.plugin._puts)
         assert all(failure.code is Code.FULL for failure in refused)
@@ -250,18 +250,17 @@ def test_a_queue_with_many_leases_goes_on_with_each_ack(env, options):
     assert env.ask() == 3
 
 
-def test_the_queues_own_limit_bounds_leases_too(env):
-    env.put(*[b"x"] * 50)
-    env.plugin.quotas.memory.limit = env.table.shared.memory * 9 // 8
-    env.plugin.quotas.tables.spills = False
-    env.wait(TALLY_S)
-    assert [env.ask(), env.ask()] == [RATION, 0]
-
-
-def test_the_queues_share_one_ration_once_a_follower_has_exceeded_their_limit(env):
-    env.put(*[b"x"] * 50)
-    env.hear(MEMORY, 64 * KIB, free=-64 * KIB)
-    assert env.ask() == RATION // len(env.table.queues) < RATION
+@pytest.mark.parametrize(
+    ("limit", "free", "leases"),
+    [(4 * KIB, 1, 50), (4 * KIB, -1, RATION // 2), (4096 * KIB, -4096 * KIB, 50)],
+    ids=["short", "large queue", "small queue"],
+)
+def test_the_operators_limit_holds_back_only_large_queues_once_it_is_exceeded(
+    env, limit, free, leases
+):
+    env.put(*[b"x"] * 50, ttl_us=900 * SECOND)
+    env.hear(MEMORY, limit, free=free)
+    assert env.ask() == leases
 
 
 def test_leases_in_flight_count(env):
@@ -396,6 +395,32 @@ def test_an_exhausted_node_allows_the_changes_that_need_no_memory(env):
     assert not env.admits(schedule(body=b"longer"))
     assert not env.admits(schedule(headers=(("a", "b"),)))
     assert not env.admits(schedule("other"))
+
+
+def test_schedules_obey_the_operators_limit():
+    env = Node(memory_bytes=64 * KIB)
+    results = [env.request(schedule(str(number), bytes(4_000)))[0] for number in range(20)]
+    assert MEMORY in results[-1].text and 48 * KIB < env.used(MEMORY) <= 56 * KIB
+    assert not isinstance(env.request(schedule("0", bytes(4_000)))[0], Failure)
+    assert not isinstance(env.request(schedule(queue="short"))[0], Failure)
+
+
+def test_many_dedup_ids_make_a_queue_large(env, monkeypatch):
+    monkeypatch.setattr(holdings, "UNCOUNTED_DEDUP_BYTES", 4 * KIB)
+    env.shortage = short(2 * KIB)
+    for number in range(100):
+        if isinstance(env.put(b"x", dedup_id=str(number)), Failure):
+            break
+        env.ask()
+        env.settle(ACK)
+    assert 4 * KIB < env.table.queues["q"].dedup.bytes <= 6 * KIB
+
+
+def test_a_refused_delayed_put_does_not_keep_plain_ones_waiting(env):
+    env.shortage = short(2 * KIB)
+    assert not env.admits(put(*[b"x"] * 10, **LATER))
+    assert env.admits(put(b"x"))
+    assert env.request(WatchCondition("q", ROOM, 10, 10))[0].met
 
 
 def test_only_a_small_queue_may_split_its_backlog_on_a_short_node(env):
