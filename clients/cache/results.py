@@ -148,8 +148,8 @@ class ResultFormat:
     """Uses the cache's codec if that preserves a result, and otherwise `ResultCodec`. In a cache
     with a codec, the latter's output is base64 text. If neither preserves it, the codec decides.
 
-    A result always passes through the codec, which may encrypt it. A program's own codec gets
-    nothing else: the digests of a result's variants are in a record around the codec's output.
+    A result always passes through the codec, which may encrypt it. The digests of a result's
+    variants do not: they are in a record around the codec's output.
     """
 
     def __init__(self, encoder: Encoder) -> None:
