@@ -39,7 +39,7 @@ class Source(Protocol):
 
     def state(self, group: GroupId) -> Iterator[bytes]: ...
     def log(self, group: GroupId, after: int, last: int = 0) -> LogPiece | None: ...
-    def cut(self) -> Sequence[int]: ...
+    def cut(self, partitions: int) -> Sequence[int]: ...
 
 
 class _EntriesGone(Exception):
@@ -143,8 +143,8 @@ class _Saving:
         """Between the attempts, the reads wait for each group to have a leader."""
         for _ in range(ATTEMPTS - 1):
             try:
-                return self._cluster.cut()
+                return self._cluster.cut(len(self._tails) - 1)
             except (Busy, Unavailable):
                 for tail in self._tails.values():
                     self._read(tail)
-        return self._cluster.cut()
+        return self._cluster.cut(len(self._tails) - 1)

@@ -39,7 +39,6 @@ ATTEMPT_HOLDS = 5
 """An attempt fails only after this many times that, which spaces the holds of the retries."""
 
 _RUNNING = Failure(Code.BUSY, "another backup is taking its cut; retry later")
-_NOT_JOINED = Failure(Code.BUSY, "this node does not know the partitions yet; retry later")
 
 
 @dataclass
@@ -102,8 +101,8 @@ class Cuts:
 
     def take(self, request: Request, partitions: int) -> None:
         """Begin an attempt, and respond to the request when it ends."""
-        if self._attempt is not None or not partitions:
-            self._port.reply(request, [_RUNNING if partitions else _NOT_JOINED])
+        if self._attempt is not None:
+            self._port.reply(request, [_RUNNING])
             return
         cut, ends_at = self._port.random.getrandbits(63), self._port.now()
         ends_at += ATTEMPT_HOLDS * self._hold_s

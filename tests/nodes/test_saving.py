@@ -48,7 +48,7 @@ class Cluster:
         indexes = range(after + 1, min(end, after + 6) + 1)
         return LogPiece(tuple(Entry(index, 1, 0, NOOP) for index in indexes), end)
 
-    def cut(self):
+    def cut(self, partitions):
         self._step()
         self.indexes = [self.now, self.now - 1]
         return self.indexes

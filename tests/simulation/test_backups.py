@@ -60,7 +60,7 @@ class Site(Fleet):
     def checked_cut(self):
         cuts = self.cluster.checker.cuts
         turn = cuts.turn
-        cuts.check(self.backups.cut(), turn)
+        cuts.check(self.backups.cut(self.scenario.drawn.groups - 1), turn)
 
     def led_by(self, node):
         return next(group for group in range(1, self.scenario.drawn.groups) if node.leads(group))
@@ -131,9 +131,9 @@ def test_a_backup_survives_a_failover_after_the_groups_copy(site, fault, monkeyp
     site.write()
     victim, cut = site.others[0], site.backups.cut
 
-    def after_the_fault():
+    def after_the_fault(partitions):
         victim.crash() if fault == "crash" else victim.pause(site.scheduler.now + 3)
-        return cut()
+        return cut(partitions)
 
     monkeypatch.setattr(site.backups, "cut", after_the_fault)
     assert site.backups.save().has_cut

@@ -112,7 +112,7 @@ def test_a_backup_finds_its_cut_on_full_links():
         cuts, began = links.sim.cluster.checker.cuts, links.sim.scheduler.now
         turn = cuts.turn
         with contextlib.suppress(Busy):
-            cuts.check(links.sim.backups.cut(), turn)
+            cuts.check(links.sim.backups.cut(links.sim.scenario.drawn.groups - 1), turn)
         assert links.sim.scheduler.now < began + 1 and not links.is_drained()
 
 

@@ -159,8 +159,8 @@ class Backups:
     def log(self, group: GroupId, after: int, last: int = 0) -> LogPiece | None:
         return self._ask(group, ReadLog(after, last), LogPiece)
 
-    def cut(self) -> Sequence[int]:
-        cut = self._ask(CONTROL, TakeCut(), Cut)
+    def cut(self, partitions: int) -> Sequence[int]:
+        cut = self._ask(CONTROL, TakeCut(partitions), Cut)
         assert cut is not None
         return cut.indexes
 
