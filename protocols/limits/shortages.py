@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..plugin import CONTROL, FOREVER, GroupId, Message, NodeId, Port, Shortage
-from .catalog import MEMORY
+from .catalog import MEMORY, RESERVE_DIVISOR, allowance_of
 
 DELAY_S = 1.0
 """Requests in transit take memory too. A shortage that has lasted this long is due to stored data.
@@ -36,7 +36,8 @@ class Level(Message, frozen=True):
         return 0 < self.limit < self.used
 
     def shortage(self, node: NodeId, limit: str, has_lasted: bool = True) -> Shortage:
-        return Shortage(node, limit, self.reserve, self.is_exhausted, has_lasted)
+        allowance = allowance_of(self.reserve * RESERVE_DIVISOR)
+        return Shortage(node, limit, self.reserve, allowance, self.is_exhausted, has_lasted)
 
 
 Levels = Callable[[], dict[str, Level]]

@@ -89,7 +89,7 @@ def test_each_kind_dominates_some_mix():
 @pytest.mark.parametrize("group", [CONTROL, 1])
 @pytest.mark.parametrize("has_lasted", [False, True])
 def test_the_run_knows_a_refusal_for_memory(group, has_lasted):
-    shortage = Shortage("node1", "memory", reserve=0, has_lasted=has_lasted)
+    shortage = Shortage("node1", "memory", reserve=0, allowance=0, has_lasted=has_lasted)
     assert is_for_memory(error_of(refusal_for(shortage, group)))
 
 

@@ -47,7 +47,9 @@ def test_a_node_that_is_short_of_memory_takes_rows_back_as_it_grants_others():
     cluster, homes = led_by_one_node()
     cluster.plugins["n2"].on_message = lambda *_: None
     fetch(cluster, 1, 600, capacity=1_000)
-    cluster.plugins["n1"].port.memory_shortage = lambda _: Shortage("n1", "memory", reserve=0)
+    cluster.plugins["n1"].port.memory_shortage = lambda _: Shortage(
+        "n1", "memory", reserve=0, allowance=0
+    )
     fetch(cluster, 2, 10, capacity=1_000)
     rows = [len(homes[group].directory.holders["a"].free) for group in (1, 2)]
     assert rows == [600 - 2 * limits.TRIM_BATCH, 10]

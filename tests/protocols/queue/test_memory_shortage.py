@@ -53,7 +53,7 @@ ALLOWANCE = FEW_QUEUES * QUEUE_BYTES
 
 
 def short(allowance=ALLOWANCE, **fields):
-    return Shortage("node2", "memory", 4 * allowance, **fields)
+    return Shortage("node2", "memory", 4 * allowance, allowance, **fields)
 
 
 SHORT, EXHAUSTED = short(), short(is_exhausted=True)

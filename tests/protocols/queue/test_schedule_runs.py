@@ -31,7 +31,7 @@ from support.queue_partition import SECOND
 
 HOUR_S, DAY_S = 3_600, 86_400
 MIDNIGHT_US = 20_000 * DAY_S * SECOND
-EXHAUSTED = Shortage("node2", "memory", reserve=0, is_exhausted=True)
+EXHAUSTED = Shortage("node2", "memory", reserve=0, allowance=0, is_exhausted=True)
 
 
 class Leader(Harness):

@@ -99,7 +99,7 @@ def test_watches_are_bounded_and_checked(env, monkeypatch):
 def test_watches_stop_growing_on_a_node_without_memory(env, monkeypatch):
     monkeypatch.setattr(watchers, "WATCHED_MAX", watchers.EXHAUSTED_DIVISOR)
     assert poll(env, QUEUES) == ()
-    exhausted = Shortage("node1", "memory", reserve=0, is_exhausted=True)
+    exhausted = Shortage("node1", "memory", reserve=0, allowance=0, is_exhausted=True)
     env.port.memory_shortage = lambda group: exhausted
     assert poll(env, QUEUES) == ()
     assert env.request(WatchQueues(2, QUEUES))[0].code is Code.FULL
