@@ -7,13 +7,12 @@ and its plugin's hooks judge the single operation.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from ...protocols.hooks import PluginHooks, hook
-from ...protocols.limits.admission import advice_for, obstacle, refusal_for
+from ...protocols.limits.admission import advice_for, refusal_for, refuses
 from ...protocols.plugin import CONTROL, Failure, Plugin, Request, Shortage
 from ...protocols.replica.replica import Replica
 from ...protocols.traits import may_add_state
@@ -33,7 +32,7 @@ def memory_failures(
         own = _for_its_session(request, position, replica)
         if not adds_state(own, operation):
             continue
-        if obstacle([shortage], partial(is_small_user, own, operation)):
+        if refuses(shortage, is_small_user(own, operation)):
             failures[position] = refusal_for(shortage, request.group, advice_for(kind))
     return failures
 

@@ -13,7 +13,7 @@ from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
 from ..metrics import Metric, described
-from ..plugin import CONTROL, Failure, GroupId, Message, Request, Shortage
+from ..plugin import CONTROL, Failure, GroupId, Message, Request
 from . import memory
 from .messages import (
     MESSAGES,
@@ -128,7 +128,7 @@ class CoordinationPlugin(ValidatingPlugin):
     def adds_state(self, request: Request, operation: Any) -> bool:
         return memory.adds_state(self._table().store, operation)
 
-    def is_small_user(self, request: Request, operation: Any, shortage: Shortage) -> bool:
+    def is_small_user(self, request: Request, operation: Any) -> bool:
         return memory.is_small_user(self._table().store, request.session, operation)
 
     def on_read(self, group: GroupId, token: Any) -> None:

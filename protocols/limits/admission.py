@@ -1,6 +1,6 @@
 """Decides who may add state while a replica is short of memory or disk space.
 
-`obstacle` is the rule: a shortage refuses all but small users. `Account` says which queues and
+`refuses` is the rule: a shortage refuses all but small users. `Account` says which queues and
 caches are small. A leader checks a write before it proposes it, so a node can exceed a limit by the
 writes in flight at other leaders.
 """
@@ -27,18 +27,12 @@ TALLY_S, TALLY_S_PER_PART = 0.25, 0.000_1
 """How long a tally is used. The longer one counts, which bounds their share of the CPU."""
 
 
-def obstacle(
-    shortages: Iterable[Shortage], is_small: Callable[[Shortage], bool]
-) -> Shortage | None:
-    """The shortage that refuses a user, if any. One that has lasted comes first.
+def refuses(shortage: Shortage, is_small: bool) -> bool:
+    """Whether a shortage refuses a user.
 
     A node ends if it runs out of memory, so exhausted memory refuses small users too.
     """
-    refusing = [
-        one for one in shortages
-        if (one.is_exhausted and one.limit == MEMORY.name) or not is_small(one)
-    ]  # fmt: skip
-    return max(refusing, key=lambda one: one.has_lasted, default=None)
+    return not is_small or (shortage.is_exhausted and shortage.limit == MEMORY.name)
 
 
 def advice_for(kind: type) -> str:
@@ -143,7 +137,8 @@ class Account:
         if not (shortages := self.shortages(group, more)):
             return None
         share = share_of()
-        return obstacle(shortages, lambda one: self.is_small(one, name, share, more))
+        found = [one for one in shortages if refuses(one, self.is_small(one, name, share, more))]
+        return max(found, key=lambda one: one.has_lasted, default=None)
 
     def reserve(self, name: str, more: int, share_of: Callable[[], int]) -> None:
         """Count an admitted write until `release`."""

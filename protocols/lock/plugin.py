@@ -17,17 +17,7 @@ from ..limits import catalog
 from ..limits.catalog import Use
 from ..limits.names import SESSION_ALLOWANCE
 from ..metrics import Metric, described
-from ..plugin import (
-    CONTROL,
-    Failure,
-    GroupId,
-    Internal,
-    Message,
-    NodeId,
-    Request,
-    Shortage,
-    run_queries,
-)
+from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, Request, run_queries
 from .messages import (
     CLAIMS_PER_OWNER_MAX,
     ENCLOSING_MAX,
@@ -137,7 +127,7 @@ class LockPlugin(ValidatingPlugin):
     def machine(self, group: GroupId) -> LockTable | None:
         return LockTable() if group == CONTROL else None
 
-    def is_small_user(self, request: Request, operation: Any, shortage: Shortage) -> bool:
+    def is_small_user(self, request: Request, operation: Any) -> bool:
         index, session = self._table().index, request.session
         held = len(index.claims.get(session, ())) + len(index.transactions.get(session, ()))
         more = len(operation.names) if type(operation) is AcquireAll else 1

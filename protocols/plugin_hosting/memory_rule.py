@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 
-from ..limits.admission import advice_for, obstacle, refusal_for
-from ..plugin import CONTROL, FOREVER, ClientId, Command, Failure, GroupId, Message, Port, Shortage
+from ..limits.admission import advice_for, refusal_for, refuses
+from ..plugin import CONTROL, FOREVER, ClientId, Command, Failure, GroupId, Message, Port
 from ..replica.replica import Replica
 from ..traits import ADDS_STATE
 from .replica_plugins import plugins_of
@@ -27,9 +26,10 @@ class MemoryRule:
     def is_undo(self, client: ClientId, operation: Message) -> bool:
         return self._undos.expects(client, operation)
 
-    def is_small(self, operation: Message, shortage: Shortage) -> bool:
+    def is_small_user(self, group: GroupId, operation: Message) -> bool:
         """Whether the plugin's state on this node is within the allowance, with this operation."""
-        return self._held() + len(encode(operation)) <= shortage.allowance
+        shortage = self._port.memory_shortage(group)
+        return shortage is None or self._held() + len(encode(operation)) <= shortage.allowance
 
     def refusal(self, group: GroupId, command: Command, is_timed: bool) -> Failure | None:
         """Why the leader may not propose a command of the plugin's own.
@@ -44,7 +44,7 @@ class MemoryRule:
             adds_state = ADDS_STATE.get(type(operation), not is_timed)
             if not adds_state or self.is_undo(command.client, operation):
                 continue
-            if obstacle([shortage], partial(self.is_small, operation)):
+            if refuses(shortage, self.is_small_user(group, operation)):
                 return refusal_for(shortage, group, advice_for(type(operation)))
         return None
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from ..limits.catalog import MEMORY
 from ..plugin import Shortage
 from .state.queue import Queue
 from .state.records import RECORD_BYTES
@@ -49,13 +50,14 @@ def ration_of(
 ) -> Ration:
     """What a queue may still lease during these shortages of memory.
 
-    Once a reserve is used up, the node's queues share the ration of one. Each keeps one lease, so
-    that its worker can go on. A failing backlog then stays on disk, instead of becoming more dead
-    letters than the memory holds.
+    Once a reserve is used up, a failing backlog stays on disk, instead of becoming more dead
+    letters than the memory holds. If that is the reserve of a node's whole memory, its queues also
+    share the ration of one. Each keeps one lease, so that its worker can go on.
     """
     store, reserve = queue.store, min(one.reserve for one in shortages)
     most = min(RATION_MAX, max(RATION_MIN, reserve // RATION_DIVISOR))
-    if exhausted := [one for one in shortages if one.is_exhausted]:
+    exhausted = [one for one in shortages if one.is_exhausted]
+    if any(one.limit == MEMORY.name for one in exhausted):
         most = max(1, most // count_queues())
     leases = most - len(store.leased)
     # Packed records take far less than `RECORD_BYTES`.

@@ -31,7 +31,6 @@ from ..plugin import (
     NodeId,
     Request,
     Result,
-    Shortage,
 )
 from ..versions import Versions
 from .batching import KeepaliveBatch
@@ -114,7 +113,7 @@ class SessionPlugin(ValidatingPlugin):
         that to free memory, and it takes far less than the client's connection."""
         return bool(request.principals)
 
-    def is_small_user(self, request: Request, opening: OpenSession, shortage: Shortage) -> bool:
+    def is_small_user(self, request: Request, opening: OpenSession) -> bool:
         return self._table().prefixes.has_few(opening.name)
 
     def on_request(self, request: Request) -> None:

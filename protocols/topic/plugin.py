@@ -17,17 +17,7 @@ from ..access import AccessPolicy, Deny, listing
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..metrics import Metric, counter, gauge
-from ..plugin import (
-    ClientId,
-    Failure,
-    GroupId,
-    Message,
-    NodeId,
-    Port,
-    Replicated,
-    Request,
-    Shortage,
-)
+from ..plugin import ClientId, Failure, GroupId, Message, NodeId, Port, Replicated, Request
 from .feeds import NODE_FULL, SMALL_FEED_TOPICS, Feeds
 from .messages import (
     BATCH_BYTES_MAX,
@@ -87,7 +77,7 @@ class TopicPlugin(Replicated):
     def adds_state(self, request: Request, update: UpdateFeed) -> bool:
         return bool(update.add)
 
-    def is_small_user(self, request: Request, update: UpdateFeed, shortage: Shortage) -> bool:
+    def is_small_user(self, request: Request, update: UpdateFeed) -> bool:
         held = self.feeds.topics_of(request.group, request.client)
         return held + len(update.add) <= SMALL_FEED_TOPICS
 

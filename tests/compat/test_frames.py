@@ -48,6 +48,9 @@ def test_every_message_type_keeps_its_encoding():
         found, cluster, envelope = codec.decode(frame, 7, list(Kind))
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
+        if name == "ReportShortage":  # It is ignored, but the rest of its frame must be decoded.
+            assert found == plugin and not message.__struct_fields__
+            continue
         assert (found, label_of(type(message))) == (plugin, name)
         assert extends(message.__struct_fields__, fields), name
         if frame[3] == Kind.REQUEST:  # released nodes reject requests with unknown fields

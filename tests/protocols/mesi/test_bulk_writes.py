@@ -222,7 +222,7 @@ def test_a_full_node_refuses_only_a_write_that_adds_memory():
     assert cluster.call(1, set_many(keys, b"x" * 4_000)).count == 50
     assert cluster.call(1, Size(CACHE)).count == 50
     assert cluster.call(1, delete_many(keys)).count == 50
-    assert not memory.proposed
+    assert not cluster.plugins["n1"]._quotas.account.proposed
 
 
 def test_a_full_partition_stores_all_keys_or_none(monkeypatch):

@@ -252,7 +252,7 @@ def test_a_queue_with_many_leases_goes_on_with_each_ack(env, options):
 
 @pytest.mark.parametrize(
     ("limit", "free", "leases"),
-    [(4 * KIB, 1, 50), (4 * KIB, -1, RATION // 2), (4096 * KIB, -4096 * KIB, 50)],
+    [(4 * KIB, 1, 50), (4 * KIB, -1, RATION), (4096 * KIB, -4096 * KIB, 50)],
     ids=["short", "large queue", "small queue"],
 )
 def test_the_operators_limit_holds_back_only_large_queues_once_it_is_exceeded(
