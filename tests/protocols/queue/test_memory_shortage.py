@@ -124,7 +124,15 @@ def test_an_exhausted_node_lets_a_worker_declare_only_a_queue_that_exists(env, d
     assert env.admits(declare("q"))
     assert not env.admits(declare("new"))
     assert not env.admits(put(b"x"))
-    assert not env.admits(put(b"x", name="new"))
+    assert env.admits(put(b"x", name="new")), "its client must learn that the queue is missing"
+
+
+def test_a_put_to_a_queue_that_its_prefix_may_not_create_is_not_told_to_wait(env):
+    env.declare(*[f"shop.{number}" for number in range(FEW_QUEUES)])
+    env.shortage = SHORT
+    env.plugin.quotas.disk.limit = KIB
+    assert env.put(bytes(KIB), name="shop.new").code is Code.NO_QUEUE
+    assert env.put(bytes(KIB), name="mail").code is Code.FULL
 
 
 def test_a_put_is_delayed_with_the_declaration_of_its_queue(env):
