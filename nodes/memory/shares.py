@@ -127,7 +127,7 @@ def state_limit(available: int) -> int:
 
 def pool_of(available: int) -> int:
     """The bytes that queues and caches may store together."""
-    return state_limit(available) - IDLE_BYTES
+    return min(state_limit(available), available - CONNECTIONS_BYTES - sum(LEAST)) - IDLE_BYTES
 
 
 def shares_of(available: int, free: int = 0) -> Shares[int]:

@@ -124,6 +124,8 @@ def test_a_new_bound_is_noticed():
     assert set(large_constants(text)) == {"spool_bytes", "BYTES"}
 
 
-@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 82), (384, 210), (520, 346), (1024, 781)])
+@pytest.mark.parametrize(
+    ("mib", "pool_mib"), [(224, 50), (256, 82), (384, 210), (520, 346), (1024, 781)]
+)
 def test_only_a_small_node_gives_up_some_of_its_pool(mib, pool_mib):
     assert pool_of(mib * MIB) // MIB == pool_mib
