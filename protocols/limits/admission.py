@@ -36,7 +36,7 @@ def refuses(shortage: Shortage, is_small: bool) -> bool:
 
 
 def advice_for(kind: type) -> str:
-    """The further step if a plugin has not said whether this message adds state."""
+    """Return the advice to declare `adds_state` for this type of message, or "" if it has."""
     if kind in ADDS_STATE:
         return ""
     return f"if {kind.__name__} frees state, its plugin must declare adds_state=False for it"
@@ -70,7 +70,7 @@ class Holdings(Protocol):
     """The bytes that a node's queues or caches hold of one limit."""
 
     def level(self, more: int = 0) -> Level:
-        """The use of the limit that refuses them on this node, after `more` bytes are added."""
+        """Return this node's use of the limit, as if `more` bytes had been added."""
         ...
 
     def share(self, name: str) -> int:
@@ -78,7 +78,7 @@ class Holdings(Protocol):
         ...
 
     def parts(self) -> Iterable[tuple[str, str, int]]:
-        """The name, prefix and bytes of each queue or cache in each partition."""
+        """Yield (name, prefix, bytes) for each queue or cache, once per partition that has it."""
         ...
 
     def explain(self, largest: Largest) -> Largest:

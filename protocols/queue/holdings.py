@@ -46,7 +46,7 @@ class Tables:
         return sum(len(table.queues) for table in self)
 
     def excess(self, table: QueueTable) -> int:
-        """The memory that is about to be freed by sealing."""
+        """Return the bytes of bodies above the partition's limit, which will soon go to disk."""
         return max(0, table.shared.resident - self.resident_max) if self.spills else 0
 
     def used(self) -> tuple[int, int]:
@@ -67,7 +67,7 @@ class Tables:
 
 
 class _QueueHoldings:
-    """What the `Holdings` of memory and of disk space have in common."""
+    """Lists each queue's bytes for an `Account`. `of` says which bytes count for the limit."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
@@ -97,7 +97,7 @@ class _QueueHoldings:
 
 
 class MemoryHoldings(_QueueHoldings):
-    """`limit` is the operator's, or 0."""
+    """Counts the queues' memory. `limit` is the operator's `queue_memory_bytes`, or 0."""
 
     limit = 0
 
@@ -122,7 +122,7 @@ class MemoryHoldings(_QueueHoldings):
 
 
 class DiskHoldings(_QueueHoldings):
-    """`limit` and `ceiling` are those of the node's `Room`."""
+    """Counts the queues' disk space. `limit` and `ceiling` are those of the node's `Room`."""
 
     limit = ceiling = UNLIMITED
 

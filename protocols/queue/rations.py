@@ -48,7 +48,7 @@ class Ration(NamedTuple):
 def ration_of(
     queue: Queue, shortages: Sequence[Shortage], count_queues: Callable[[], int]
 ) -> Ration:
-    """What a queue may still lease during these shortages of memory.
+    """Return how many more messages a queue may lease while replicas are short of memory.
 
     Once a reserve is used up, a failing backlog stays on disk, instead of becoming more dead
     letters than the memory holds. If that is the reserve of a node's whole memory, its queues also
