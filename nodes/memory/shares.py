@@ -27,8 +27,8 @@ STATE_SHARE = 0.9
 MARGIN_DIVISOR, MARGIN_MAX = 6, 256 * MIB
 """A tenth of a node of 1 GiB is too little for a burst while it refills another node."""
 
-UNDERSIZED_STATE_SHARE = 0.7
-"""A node below the smallest size would otherwise have too little even for the idle process."""
+LEAST_STATE_BYTES, LEAST_STATE_SHARE = IDLE_BYTES + 32 * MIB, 0.7
+"""A node far below the smallest size would otherwise have too little even for the idle process."""
 
 T = TypeVar("T")
 
@@ -119,10 +119,9 @@ def state_limit(available: int) -> int:
     Clients may connect after the node has filled, so their part stays free even without them.
     """
     kept = sum(LEAST) + CONNECTIONS_BYTES
-    if available < SMALLEST_NODE_BYTES:
-        return min(SMALLEST_NODE_BYTES - kept, int(available * UNDERSIZED_STATE_SHARE))
     margin = max(kept, min(available // MARGIN_DIVISOR, MARGIN_MAX))
-    return min(available - margin, int(available * STATE_SHARE))
+    least = min(LEAST_STATE_BYTES, int(available * LEAST_STATE_SHARE))
+    return max(least, min(available - margin, int(available * STATE_SHARE)))
 
 
 def pool_of(available: int) -> int:

@@ -98,7 +98,7 @@ def test_the_run_knows_a_refusal_for_memory(group, has_lasted):
 def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeypatch):
     def two_faults(site):
         cluster, operator = site._cluster, site._operator
-        assert resource.prlimit(cluster.pid(1), resource.RLIMIT_DATA)[0] == 384 << 20
+        assert resource.prlimit(cluster.pid(1), resource.RLIMIT_DATA)[0] == (384 + 40) << 20
         operator.take_down("kill", cluster.kill, 0)
         operator.wait("no sample", lambda: "" if "kill" in operator.last_seen.get(1, "") else "no")
         cluster.kill(1)

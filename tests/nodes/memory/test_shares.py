@@ -17,6 +17,7 @@ from coterie.nodes.memory.shares import (
     Shares,
     pool_of,
     shares_of,
+    state_limit,
 )
 
 ROOT = Path(coterie.__file__).resolve().parent
@@ -129,3 +130,13 @@ def test_a_new_bound_is_noticed():
 )
 def test_only_a_small_node_gives_up_some_of_its_pool(mib, pool_mib):
     assert pool_of(mib * MIB) // MIB == pool_mib
+
+
+@pytest.mark.parametrize("mib", [208, 224, 255, 256, 384])
+def test_a_small_node_keeps_memory_for_its_buffers_and_connections(mib):
+    assert mib * MIB - state_limit(mib * MIB) >= sum(LEAST) + CONNECTIONS_BYTES
+
+
+@pytest.mark.parametrize("mib", [128, 160, 192])
+def test_a_node_far_too_small_may_still_hold_its_idle_process(mib):
+    assert IDLE_BYTES < state_limit(mib * MIB) < mib * MIB

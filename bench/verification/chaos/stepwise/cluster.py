@@ -18,6 +18,7 @@ from .....nodes.admin import rotation
 from .....nodes.admin.administration import Administration
 from .....nodes.local.launcher import NODE, Launcher, NodeNotRunning
 from .....nodes.memory.budget import RESERVE_DIVISOR
+from .....nodes.memory.machine import UNTOUCHED_BYTES
 from .....protocols.limits.catalog import MEMORY, RESERVE_MAX
 from .....protocols.users.messages import AddUser, User
 from .....protocols.users.rules import hash_token
@@ -169,7 +170,9 @@ class SiteCluster(ObservedCluster):
         deployment, env = self.deployment, dict(self._env)
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=deployment.directory))
         plans = [self._next_plan(number) for number in range(1, self._nodes + 1)]
-        cap = ("-c", CAP, str(deployment.cap_bytes)) if deployment.cap_bytes else ()
+        # The cap also counts mappings that are never touched, which a container's limit does not.
+        mapped = deployment.cap_bytes + UNTOUCHED_BYTES
+        cap = ("-c", CAP, str(mapped)) if deployment.cap_bytes else ()
         if deployment.install_plugins:
             env["PYTHONPATH"] = deployment.install_plugins(directory / "plugins")
         launcher = ZonedLauncher(plans, directory, env=env, remove=True, program=(*cap, *NODE))
