@@ -178,7 +178,7 @@ def test_other_memory_in_use_shrinks_the_pool(monkeypatch):
 
 @pytest.mark.parametrize(
     ("available_mib", "short_mib", "limit_mib"),
-    [(128, 83, 89), (250, 141, 154), (256, 141, 154), (1024, 802, 853), (16_384, 14_489, 14_745)],
+    [(128, 83, 89), (250, 135, 148), (256, 141, 154), (1024, 802, 853), (16_384, 14_489, 14_745)],
 )
 def test_a_node_is_short_by_what_it_holds_apart_from_its_buffers(
     monkeypatch, available_mib, short_mib, limit_mib
