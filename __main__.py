@@ -20,6 +20,9 @@ import click
 
 EX_USAGE = 64
 
+YOUNG_OBJECTS = 100_000
+"""More than a client's imports allocate, so that no garbage collection slows a command's start."""
+
 # command: (module, attribute, summary). Summaries are here so that `--help` imports nothing.
 SECTIONS: dict[str, dict[str, tuple[str, str, str]]] = {
     "Run a cluster on this machine": {
@@ -169,6 +172,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         _survive_hangups(sys.argv[1])
         # The interpreter's last garbage collections would take a quarter of a short command's time.
         atexit.register(gc.freeze)
+        if sys.argv[1] in COMMANDS and COMMANDS[sys.argv[1]][0].startswith(".clients."):
+            gc.set_threshold(YOUNG_OBJECTS)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # closed by the caller

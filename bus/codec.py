@@ -168,11 +168,15 @@ class Codec:
     """Encodes and decodes the frames of a set of plugins. Holds no state between calls."""
 
     def __init__(
-        self, types_by_plugin: Mapping[str, MessageTypes], lazy: Collection[str] = ()
+        self,
+        types_by_plugin: Mapping[str, MessageTypes],
+        lazy: Collection[str] = (),
+        trusted: Collection[str] = (),
     ) -> None:
         """Raises TypeError for an unsupported type, ValueError if two plugin codes collide.
 
-        For the plugins in `lazy`, each decoder is built and checked at its first frame.
+        For the plugins in `lazy`, each decoder is built at its first frame. The types of those in
+        `trusted` are not checked, which is most of the cost of a decoder.
         """
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=_plain).encode
         self._codes: dict[str, bytes] = {}
@@ -196,7 +200,9 @@ class Codec:
             self._add(name, code, Kind.REQUEST, RequestFrame, types.requests)
             self._add(name, code, Kind.RESPONSE, ResponseFrame, types.responses)
             self._add(name, code, Kind.NOTIFICATION, NotificationFrame, types.notifications)
-        for key, (name, *_) in self._shapes.items():
+        for key, (name, _, _, messages) in self._shapes.items():
+            for message in () if name in trusted else messages:
+                _check_type(name, message)
             if name not in lazy:
                 self._build(key)
 
@@ -208,8 +214,6 @@ class Codec:
         if key not in self._shapes:
             return None
         name, kind, envelope, types = self._shapes[key]
-        for message in types:
-            _check_type(name, message)
         decoder = msgspec.msgpack.Decoder(envelope[Union[tuple(types)]])  # noqa: UP007
         found = self._decoders[key] = (name, kind, decoder.decode)
         return found

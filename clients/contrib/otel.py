@@ -94,7 +94,7 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     # Both APIs go through these coroutines.
     _patch(AsyncQueue, "_put", _send)
     _patch(Inbox, "receive", _receive)
-    _patch(Inbox, "receive_shared", _receive)
+    _patch(Inbox, "receive_next", _receive)
     _patch(BaseMessage, "_settle", _settle)
     _patch(BaseMessage, "_ack_in_background", _ack_in_background)
     _patch(Message, "__enter__", _sync_enter)
@@ -241,12 +241,12 @@ def _creation_context(message: BaseMessage) -> trace.SpanContext:
 
 
 def _receive(method: Method) -> Method:
-    async def receive(self: Inbox, source: Receiver | Subscription, **options: Any) -> Any:
+    async def receive(self: Inbox, source: Receiver | Subscription) -> Any:
         name = str(source.key) if isinstance(source, Receiver) else source.name
         messages: list[BaseMessage] = []
         try:
             with _ending(_messaging_span("receive", name, SpanKind.CLIENT)) as span:
-                messages = await method(self, source, **options)
+                messages = await method(self, source)
                 if span.is_recording():
                     if isinstance(source, Receiver) and source.max_messages > 1:
                         span.set_attribute("messaging.batch.message_count", len(messages))

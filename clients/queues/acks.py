@@ -11,12 +11,14 @@ import threading
 from collections import deque
 from typing import Any
 
-from ..core.records import Call
+from ...protocols.queue.messages import Settlement
+from ..core.queues.records import Lease
 from ..errors import CoterieError, unexpected
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
 from ..runtime.threads import report_in_thread, running_loop
+from .sharing import BackgroundSettlement
 
 UNCONFIRMED_MAX = 250
 """Per client."""
@@ -28,46 +30,33 @@ REPORT_WAIT_S = 0.5
 `join` or `close`."""
 
 
-class PendingAck:
-    """Takes the place of a request's future."""
+class PendingAck(BackgroundSettlement):
+    """An ack in the window."""
 
-    __slots__ = ("_acks", "_done", "_waiters", "message_id", "queue", "sent_at", "submitted")
+    __slots__ = ("_acks", "_waiters", "sent_at")
 
-    started, sent = True, False
-    """Keeps the request off the direct path, which would wait for the response."""
-
-    def __init__(self, acks: UnconfirmedAcks, queue: str, message_id: str) -> None:
-        self.queue = queue
-        self.message_id = message_id
+    def __init__(self, acks: UnconfirmedAcks, lease: Lease, row: Settlement) -> None:
+        super().__init__(lease, row)
         self.sent_at = acks.now()
-        self.submitted = False
         self._acks = acks
-        self._done = False
         self._waiters: list[Any] = []
-
-    def done(self) -> bool:
-        return self._done
 
     def set_result(self, result: object) -> None:
         if result is not None:
             self._acks.failures.append((self, unexpected(result)))
-        self._done = True
-        with contextlib.suppress(RuntimeError):  # no thread can start at exit
-            self._acks.on_done()
+        self.is_done = True
+        self._acks.on_done()
         for waiter in self._waiters:
             if not waiter.done():
                 with contextlib.suppress(RuntimeError):  # its loop has closed
                     waiter.set_result(None)
 
-    def on_response(self, call: Call) -> None:
-        self.set_result(call.result)
-
     async def wait(self, channel: Channel) -> None:
         """Wait for the response, or for the client's timeout."""
-        if not self._done:
+        if not self.is_done:
             waiter = channel.future()
             self._waiters.append(waiter)
-            if not self._done:  # the loop's thread may have missed the waiter
+            if not self.is_done:  # the loop's thread may have missed the waiter
                 await waiter
 
 
@@ -94,18 +83,21 @@ class UnconfirmedAcks(ClientState):
 
     def on_done(self) -> None:
         pending = self.pending
-        with contextlib.suppress(IndexError):  # while the client closes, any thread fails calls
-            while pending and pending[0].done():
+        try:
+            while pending and pending[0].is_done:
                 pending.popleft()
+        except IndexError:  # while the client closes, any thread fails calls
+            pass
         if self.failures and not self._report_scheduled:
             self._report_scheduled = True
-            self._driver.run_callbacks([self.report_failures])
+            with contextlib.suppress(RuntimeError):  # no thread can start at exit
+                self._driver.run_callbacks([self.report_failures])
 
     async def wait(self, channel: Channel, queue: str) -> None:
         """Wait for the acks that have been sent to a queue, and report those that failed."""
         with contextlib.suppress(CoterieError):  # the client has closed, which waits for them
             for ack in self.pending.copy():
-                if ack.queue == queue:
+                if ack.lease.queue.name == queue:
                     await ack.wait(channel)
         self.report_failures()
 
@@ -116,7 +108,8 @@ class UnconfirmedAcks(ClientState):
             self._report_scheduled = False
             while failure := self._take_failure():
                 ack, error = failure
-                self._report(f"the ack of message {ack.message_id} of {ack.queue!r} failed", error)
+                queue = ack.lease.queue.name
+                self._report(f"the ack of message {ack.row.id} of {queue!r} failed", error)
         finally:
             if locked:
                 reporting.release()

@@ -27,7 +27,7 @@ from ..arguments import (
     wait_of,
 )
 from ..callbacks import check_callback
-from ..core.queues.records import Receipt, Receiver, Subscription, Unsubscribe
+from ..core.queues.records import Receipt, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
 from ..runtime.clock import now
@@ -80,13 +80,7 @@ class AsyncMessages:
             if previous is not None and not previous.settled:
                 reference = previous.is_used
                 previous.is_used = partial(is_used_beyond_loop, reference)
-            if driver.is_sync:
-                receiver = Receiver(
-                    key=sub.name, defaults=sub.defaults, subscription=sub, waits=True
-                )
-                messages = await self._inbox.receive(receiver, endless=True)
-            else:
-                messages = await self._inbox.receive_shared(sub, driver=driver)
+            messages = await self._inbox.receive_next(sub)
         except CoterieError as error:
             if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None

@@ -14,7 +14,6 @@ from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, Receiver, Subscription
 from ..errors import Empty, Unavailable, unexpected
 from ..runtime.channel import Channel
-from ..runtime.driver import Driver
 from ..runtime.threads import current_caller
 from .keeping import Batch
 from .message import AsyncMessage, BaseMessage
@@ -40,34 +39,20 @@ class Inbox:
         self.handling: dict[object, BaseMessage] = {}
         """The message of each thread or task that is running a consumer's handler."""
 
-    async def receive(self, receiver: Receiver, *, endless: bool = False) -> list[Any]:
-        """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased.
-        An `endless` wait goes on if the cluster is replaced."""
-        sub = receiver.subscription
-        if sub is not None and sub.starts_directly:
-            lease = self.channel.driver.state(DirectStarts).take(self.channel, sub)
-            if lease is not None:
-                return self.add([lease], sub)
-        while True:
-            deadline = receiver.deadline
-            result = await self.channel.request(receiver, True)
-            try:
-                if type(result) is not list:
-                    if endless and self._is_replaced(receiver, result):
-                        receiver = receiver.repeated(deadline)
-                        continue
-                    raise _error(receiver, result)
-                # The process may have been frozen since the core chose them, before their report.
-                if self.channel.driver.now() < result[0].certain_until:
-                    return self.add(result, sub)
-            except BaseException:
-                self.channel.cancel(receiver)
-                raise
-            self.channel.cancel(receiver)
-            receiver = receiver.repeated(deadline)
+    async def receive(self, receiver: Receiver) -> list[Any]:
+        """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
+        return await self._receive(receiver, endless=False)
 
-    async def receive_shared(self, sub: Subscription, *, driver: Driver) -> list[Any]:
-        """An endless `receive` of one message, for a task."""
+    async def receive_next(self, sub: Subscription) -> list[Any]:
+        """As `receive`, for one message. The wait goes on if the cluster is replaced."""
+        driver = self.channel.driver
+        if driver.is_sync:
+            if sub.starts_directly and (
+                lease := driver.state(DirectStarts).take(self.channel, sub)
+            ):
+                return self.add([lease], sub)
+            receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
+            return await self._receive(receiver, endless=True)
         while True:
             future = driver.future()
             receiver = join_receiver(driver, future, sub)
@@ -82,6 +67,25 @@ class Inbox:
                 release(driver, result)
             elif result is not None and not self._is_replaced(receiver, result):
                 raise _error(receiver, result)
+
+    async def _receive(self, receiver: Receiver, *, endless: bool) -> list[Any]:
+        while True:
+            deadline = receiver.deadline
+            result = await self.channel.request(receiver, True)
+            try:
+                if type(result) is not list:
+                    if endless and self._is_replaced(receiver, result):
+                        receiver = receiver.repeated(deadline)
+                        continue
+                    raise _error(receiver, result)
+                # The process may have been frozen since the core chose them, before their report.
+                if self.channel.driver.now() < result[0].certain_until:
+                    return self.add(result, receiver.subscription)
+            except BaseException:
+                self.channel.cancel(receiver)
+                raise
+            self.channel.cancel(receiver)
+            receiver = receiver.repeated(deadline)
 
     def _is_replaced(self, receiver: Receiver, result: object) -> bool:
         """Whether a wait failed because the cluster was replaced, which the driver has logged."""

@@ -30,7 +30,6 @@ from ..core.queues.records import (
     Lease,
     QueueState,
     Receipt,
-    SettleBatch,
     SettleRequest,
 )
 from ..core.records import Call
@@ -179,11 +178,6 @@ class BaseMessage:
             self._lease.receipt.persistent = True  # nobody is left to repeat it
             await carry_out(self, self._lease.receipt.refusal)
 
-    async def _ack(self, wait: bool = True) -> None:
-        if self._lease.receipt.refusal is not None:
-            await self._refuse_as_noted()
-        await (self._settle(ACK) if wait else self._ack_in_background())
-
     def _row(self, verb: int, argument_us: int = 0, reason: str = "") -> Settlement:
         receipt = self._lease.receipt
         if receipt.settled:
@@ -194,7 +188,7 @@ class BaseMessage:
 
     def _request(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
         row = self._row(verb, argument_us, reason)
-        return SettleRequest(key=self._lease.queue.name, row=row, lease=self._lease)
+        return SettleRequest(key=self._lease.queue.name, rows=[row], leases=[self._lease])
 
     async def _settle(
         self, verb: int, argument_us: int = 0, reason: str = "", persistent: bool = False
@@ -206,6 +200,7 @@ class BaseMessage:
         future, receipt = driver.future(), self._lease.receipt
         receipt.persistent |= persistent
         join_settlement(driver, future, self._lease, row)
+        driver.flush_soon()
         try:
             result = await future
         except BaseException:
@@ -214,15 +209,16 @@ class BaseMessage:
         self._on_result(verb, persistent, result)
 
     async def _settle_alone(self, request: SettleRequest, persistent: bool) -> None:
-        channel, row = self._channel, request.row
-        request.future, request.persistent = channel.future(), persistent
+        channel, row, receipt = self._channel, request.rows[0], self._lease.receipt
+        request.future = channel.future()
+        receipt.persistent |= persistent
         try:
             channel.commit(channel.submit, request)
             self._on_result(row.verb, persistent, await request.future)
         except CoterieError:
             raise
         except BaseException:
-            request.persistent = True  # nobody is left to repeat it
+            receipt.persistent |= row.verb != EXTEND  # nobody is left to repeat it
             if not isinstance(request.future, asyncio.Future):  # a thread was interrupted
                 channel.submit(request)  # a no-op if the commit was reached
                 if row.verb != EXTEND:
@@ -255,25 +251,19 @@ class BaseMessage:
         channel.attach()
         acks = channel.driver.state(UnconfirmedAcks)
         waits = acks.is_full() or not self._lease.can_spare_a_delivery
-        request = self._request(ACK, 0 if waits else UNATTENDED)
-        ack = request.future = PendingAck(acks, self._lease.queue.name, self.id)
-        request.done = ack.on_response
-        request.persistent = True
+        ack = PendingAck(acks, self._lease, self._row(ACK, 0 if waits else UNATTENDED))
         channel.commit(
-            self._send_ack, acks, channel.submit if waits else channel.submit_later, request
+            self._send_ack, acks, channel.join_soon if waits else channel.join_later, ack
         )
         if waits or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
             await ack.wait(channel)
             acks.report_failures()
 
     def _send_ack(
-        self, acks: UnconfirmedAcks, submit: Callable[[Call], None], request: SettleRequest
+        self, acks: UnconfirmedAcks, join: Callable[[PendingAck], None], ack: PendingAck
     ) -> None:
-        acks.pending.append(request.future)  # a duplicate only takes a place in the window
-        try:
-            submit(request)
-        except CoterieError as error:
-            request.future.set_result(error)
+        acks.pending.append(ack)  # a duplicate only takes a place in the window
+        join(ack)
         self._mark_settled()
 
     def _is_interrupt(self, error: BaseException) -> bool:
@@ -314,7 +304,7 @@ class BaseMessage:
 
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
-        request.persistent = True
+        self._lease.receipt.persistent = True
         self._channel.submit_soon(request)  # a duplicate is stale and harmless
         self._mark_settled()
 
@@ -350,7 +340,9 @@ class AsyncMessage(BaseMessage):
         or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
         a handler's errors.
         """
-        await self._ack(wait)
+        if self._lease.receipt.refusal is not None:
+            await self._refuse_as_noted()
+        await (self._settle(ACK) if wait else self._ack_in_background())
 
     @refusal
     async def nack(self, delay: Duration = 0.0, *, reason: str = "") -> None:
@@ -512,7 +504,8 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
                 driver.submit_together(list(_ack_batches(messages[end:], failures)))
             raise
         for batch, acked in batches.items():
-            for message, result in zip(acked, batch.result, strict=True):
+            results = batch.result if type(batch.result) is list else [batch.result] * len(acked)
+            for message, result in zip(acked, results, strict=True):
                 try:
                     message._on_result(ACK, False, result)
                 except CoterieError as error:
@@ -524,10 +517,10 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
 
 def _ack_batches(
     messages: Sequence[BaseMessage], failures: list[CoterieError]
-) -> dict[SettleBatch, list[BaseMessage]]:
+) -> dict[SettleRequest, list[BaseMessage]]:
     """Return the requests with their messages. Those that are settled add to `failures`."""
-    batches: dict[SettleBatch, list[BaseMessage]] = {}
-    latest: dict[QueueState, SettleBatch] = {}
+    batches: dict[SettleRequest, list[BaseMessage]] = {}
+    latest: dict[QueueState, SettleRequest] = {}
     for message in messages:
         try:
             row, queue = message._row(ACK), message._lease.queue
@@ -536,7 +529,7 @@ def _ack_batches(
             continue
         batch = latest.get(queue)
         if batch is None or len(batch.rows) == BATCH_ROWS:
-            batch = latest[queue] = SettleBatch(key=queue.name, rows=[], leases=[])
+            batch = latest[queue] = SettleRequest(key=queue.name, rows=[], leases=[])
             batches[batch] = []
         batch.rows.append(row)
         batch.leases.append(message._lease)

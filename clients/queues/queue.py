@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import tzinfo
-from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar, Unpack
+from functools import partial
+from typing import Any, Unpack, cast
 
 from msgspec.structs import replace
 
@@ -67,7 +67,6 @@ from ..core.queues.declarations import Defaults, PassedSettings, declare_operati
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import (
     DEFAULT_SETTINGS,
-    FIELDS,
     PLUGIN,
     FullSettings,
     JoinRequest,
@@ -92,13 +91,13 @@ from .requests import (
     check_key,
     check_one_body,
     field_of,
-    library_declaration,
     make_receiver,
     make_row,
     make_rows,
     settings_of,
 )
 from .schedules import Schedule, describe_schedule, schedule_row
+from .sharing import join_put, leave_put
 from .views import PeekedMessage, peeked, stats_dict
 
 PEEK_MAX = 1_000
@@ -110,27 +109,6 @@ NOT_A_CAUSE = (
     "'other' only counts the rarer causes. They get their own counts once the commoner ones are "
     "gone; or choose dead letters by their `failure`, and pass their ids"
 )
-
-P = ParamSpec("P")
-Q = TypeVar("Q", "Queue", "AsyncQueue")
-
-
-def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
-    """Give the queue the settings that its caller named. Their values cannot tell which those are:
-    `visibility=30` must take effect, and the same value as a default must not."""
-
-    @wraps(open_queue)
-    def opened(*args: P.args, **kwargs: P.kwargs) -> Q:
-        queue = open_queue(*args, **kwargs)
-        given = {name: value for name, value in kwargs.items() if name in FIELDS}
-        defaults: Any = kwargs.get("defaults")
-        if defaults is not None:
-            queue._use_settings(library_declaration(given, defaults))
-        elif given:
-            queue._use_settings(Declaration(settings_of(given)))
-        return queue
-
-    return opened
 
 
 def _parse_id(text: str | int) -> int:
@@ -219,6 +197,7 @@ class AsyncQueue(Named):
         check_name(name, "queue")
         self.name = name
         self._channel = channel
+        channel.driver.kinds[PLUGIN] = QueueClientPlugin
         self._now, self._wall = channel.driver.now, channel.driver.host.wall
         self._defaults = defaults.as_defaults() if type(defaults) is FullSettings else defaults
         encoder = encoder_of(codec)
@@ -349,7 +328,7 @@ class AsyncQueue(Named):
 
         Raises ValueError if there is none, or `StaleLease` if it was redelivered or refused.
         """
-        await self._inbox.oldest()._ack()
+        await AsyncMessage.ack(cast(AsyncMessage, self._inbox.oldest()))
 
     def __aiter__(self) -> AsyncMessages:
         return aiter(self.messages())
@@ -798,18 +777,27 @@ class AsyncQueue(Named):
         replaces: bool = False,
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
-        deadline = None if limit is None or not block else self._now() + limit
-        request = PutRequest(
-            key=self.name,
-            defaults=self._defaults,
-            rows=rows,
-            waits=limit != 0.0,
-            deadline=deadline,
-            atomic=atomic,
-            message_key=key,
-            replaces=replaces,
-        )
-        result = await self._channel.request(request, True)
+        driver = self._channel.driver
+        if limit is None and not atomic and not driver.is_sync:
+            future = driver.future()
+            request, place = join_put(driver, future, self.name, self._defaults, rows[0])
+            try:
+                result = await future
+            except BaseException:
+                leave_put(driver, request, place)
+                raise
+        else:
+            request = PutRequest(
+                key=self.name,
+                defaults=self._defaults,
+                rows=list(rows),
+                waits=limit != 0.0,
+                deadline=None if limit is None or not block else self._now() + limit,
+                atomic=atomic,
+                message_key=key,
+                replaces=replaces,
+            )
+            result = await self._channel.request(request, True)
         if type(result) is tuple:
             return result
         raise _put_error(self.name, request.queue.settings, result)
@@ -872,7 +860,7 @@ class AsyncQueue(Named):
         self, message: int, token: int, verb: int, argument_us: int, reason: str
     ) -> None:
         row = Settlement(message, token, verb, argument_us, reason)
-        request = SettleRequest(key=self.name, defaults=self._defaults, row=row)
+        request = SettleRequest(key=self.name, defaults=self._defaults, rows=[row], leases=[None])
         result_of(await self._channel.request(request))
 
 

@@ -1,7 +1,8 @@
-"""Lets the tasks of an async client share one request.
+"""Lets callers share one request.
 
-The first task submits it, and the others join it while the core has not acted on it. Each task
-awaits a future of its own, so it gets its own result and can be cancelled alone.
+The first caller submits it, and the others join it while the core has not acted on it. Each has a
+future of its own, so it gets its own result and can be cancelled alone. All of this runs on the
+client's loop.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from collections import deque
 from itertools import chain, repeat
 from typing import Any
 
-from ...protocols.queue.messages import Settlement
+from ...protocols.queue.messages import Row, Settlement
+from ..core.queues.declarations import Defaults
 from ..core.queues.plugin import QueueClientPlugin
-from ..core.queues.records import PLUGIN, Lease, Receiver, SettleBatch, Subscription
+from ..core.queues.records import PLUGIN, Lease, PutRequest, Receiver, SettleRequest, Subscription
 from ..runtime.driver import Driver
 
 
@@ -23,7 +25,7 @@ class Callers:
 
     __slots__ = ("_driver", "futures")
 
-    def __init__(self, driver: Driver, *futures: asyncio.Future[Any]) -> None:
+    def __init__(self, driver: Driver, *futures: Any) -> None:
         self._driver = driver
         self.futures = deque(futures)
 
@@ -36,7 +38,7 @@ class Callers:
         return Callers(self._driver, *[self.futures.popleft() for _ in range(count)])
 
     def set_result(self, result: object) -> None:
-        """Give each caller its item of a list, or None if it has none. An error goes to all."""
+        """Give each caller its item of a list, or None if it has none. Other results go to all."""
         items = chain(result, repeat(None)) if type(result) is list else repeat(result)
         for future, item in zip(self.futures, items, strict=False):
             try:
@@ -46,17 +48,67 @@ class Callers:
         self.futures.clear()
 
 
-def join_settlement(
-    driver: Driver, future: asyncio.Future[Any], lease: Lease, row: Settlement
-) -> None:
-    """Have `future` get the outcome of a settlement. Raises `CoterieError`."""
+class BackgroundSettlement:
+    """A `Part` that settles a message. The client retries it through an outage."""
+
+    __slots__ = ("_has_joined", "is_done", "lease", "result", "row")
+
+    def __init__(self, lease: Lease, row: Settlement) -> None:
+        self.lease, self.row = lease, row
+        self.result: object = None
+        self.is_done = self._has_joined = False
+
+    def join(self, driver: Driver) -> None:
+        if not (self._has_joined or self.is_done):  # `commit` may post it twice
+            self._has_joined = self.lease.receipt.persistent = True
+            try:
+                if driver.core is None:  # after a fork, or a reopening
+                    driver.attach()
+                join_settlement(driver, self, self.lease, self.row)
+            except Exception as error:
+                self.set_result(error)
+
+    def set_result(self, result: object) -> None:
+        self.result = result
+        self.is_done = True
+
+
+def join_settlement(driver: Driver, future: object, lease: Lease, row: Settlement) -> None:
+    """Have `future` get a settlement's outcome. It asks for no flush. Raises `CoterieError`."""
     queues: QueueClientPlugin | None = driver.plugins.get(PLUGIN)
-    if queues is not None and (batch := queues.join_settlement(lease, row)):
-        batch.future.futures.append(future)
+    if queues is not None and (request := queues.join_settlement(lease, row)):
+        request.future.futures.append(future)
     else:
-        batch = SettleBatch(key=lease.queue.name, rows=[row], leases=[lease], is_shared=True)
-        batch.future = Callers(driver, future)
-        driver.submit(batch)
+        request = SettleRequest(key=lease.queue.name, rows=[row], leases=[lease], is_shared=True)
+        request.future = Callers(driver, future)
+        driver.submit(request, may_wait=True)
+
+
+def join_put(
+    driver: Driver, future: asyncio.Future[Any], name: str, defaults: Defaults, row: Row
+) -> tuple[PutRequest, int]:
+    """Have `future` get the outcome of a put that may wait for room without a limit.
+
+    Return its request and its place there. Raises `CoterieError`.
+    """
+    queues: QueueClientPlugin | None = driver.plugins.get(PLUGIN)
+    if queues is not None and (put := queues.join_put(name, defaults, row)):
+        put.future.futures.append(future)
+        driver.on_added(put)
+        return put, len(put.rows) - 1
+    callers = Callers(driver, future)
+    put = PutRequest(key=name, defaults=defaults, rows=[row], waits=True)
+    put.future, put.split = callers, callers.split
+    driver.submit(put)
+    return put, 0
+
+
+def leave_put(driver: Driver, put: PutRequest, place: int) -> None:
+    """Undo `join_put`, as far as `Driver.cancel` undoes a put."""
+    queues: QueueClientPlugin | None = driver.plugins.get(PLUGIN)
+    is_current = driver.core is not None and put.queue.client == driver.core.client
+    if queues is not None and is_current and not put.completed:
+        driver.cancel(queues.singles_of(put)[place])
 
 
 def join_receiver(driver: Driver, future: asyncio.Future[Any], sub: Subscription) -> Receiver:

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import threading
 
+import msgspec
 import zmq
 
 from ...bus.one_way import OneWaySocket
 from ...bus.routes import Way
 from ..core.queues.plugin import QueueClientPlugin
-from ..core.queues.records import PLUGIN, Lease, StartRequest, Subscription
+from ..core.queues.records import PLUGIN, Lease, Stream, Subscription
 from ..core.queues.starts import Start
 from ..runtime import forks
 from ..runtime.channel import Channel
@@ -25,6 +26,20 @@ from ..runtime.threads import uses_gevent
 
 RECONNECT_S = 3.0
 """A failed send replaces all sockets, and so drops those of former leaders, at most this often."""
+
+
+class StartReport(msgspec.Struct, gc=False):
+    """A `Part` that tells the core of a message that a thread has taken."""
+
+    stream: Stream
+    lease: Lease
+
+    def join(self, driver: Driver) -> None:
+        if (queues := driver.plugins.get(PLUGIN)) is not None:
+            queues.on_started(self.stream, self.lease)
+
+    def set_result(self, result: object) -> None:
+        """The client has closed. The leader has the start from the thread's own frame."""
 
 
 class DirectStarts(ClientState):
@@ -55,9 +70,7 @@ class DirectStarts(ClientState):
                 return None
             if channel.closed or not start.claim():
                 return None
-            channel.submit_later(
-                StartRequest(key=subscription.name, stream=start.stream, lease=start.lease)
-            )
+            channel.join_later(StartReport(start.stream, start.lease))
             return start.lease
 
     def _send(self, start: Start) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar, cast
 
 from ..core.records import Call
-from .driver import Driver
+from .driver import Driver, Part
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -45,9 +45,12 @@ class Channel(Protocol):
     def submit(self, call: Call) -> None:
         """Start a call."""
 
-    def submit_later(self, call: Call) -> None:
-        """Start a call that its caller does not wait for. In a burst of such calls, it may wait a
-        few milliseconds to share a turn. Later calls do not overtake it."""
+    def join_later(self, part: Part) -> None:
+        """Add a part that its caller does not wait for. In a burst of such parts, it may wait a few
+        milliseconds to share a turn. Later calls do not overtake it."""
+
+    def join_soon(self, part: Part) -> None:
+        """As `join_later`, but in the next turn."""
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         """Give each call a future and start them in one turn, so that they share frames.

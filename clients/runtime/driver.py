@@ -14,7 +14,7 @@ import random
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import zmq
 
@@ -49,7 +49,21 @@ Without that, client and cluster would alternate instead of working in parallel 
 adds 20 % throughput at 256 tasks)."""
 
 BURST_S = 0.005
-"""How often the calls of `submit_later` are sent while they keep coming."""
+"""How often the parts of `join_later` are sent while they keep coming."""
+
+
+class Part(Protocol):
+    """One caller's share of a request. It costs far less than a request of its own."""
+
+    def join(self, driver: Driver) -> None:
+        """Add it to an unsent request, or begin one. It runs on the loop, and asks for no flush."""
+
+    def set_result(self, result: object, /) -> None:
+        """Take the outcome. That is an error if the client has closed before `join`."""
+
+
+def is_third_party(kind: type[ClientPlugin]) -> bool:
+    return not kind.__module__.startswith("coterie.")
 
 
 class Driver:
@@ -117,7 +131,7 @@ class Driver:
         self._in_flight = 0
         """Approximate number of awaited calls; some cancelled ones stay counted."""
         self._burst: timers.Timer | None = None
-        """While it runs, `submit_later` leaves the flush to it."""
+        """While it runs, `join_later` leaves the flush to it."""
         self._timer = DeadlineTimer(self._on_timer, self.now)
         self._turn_ended = asyncio.Event()
         """Set at the end of each turn, for `until`."""
@@ -206,28 +220,37 @@ class Driver:
         if call.plugin == "coordination":
             self.states.on_coordination(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
-        is_third_party = handler is not core and call.plugin in self.third_party
-        if is_third_party and core.closing:
+        is_foreign = handler is not core and call.plugin in self.third_party
+        if is_foreign and core.closing:
             raise CoterieError(CLOSED)
         handler.submit(call, self.now())
-        if is_third_party and call.future is not None and call.done is None:
+        if is_foreign and call.future is not None and call.done is None:
             self._plugin_requests[call] = None
-        self._batched += 1
         if call.future is not None and call.done is None:
             self._in_flight += 1
+        self.on_added(call, may_wait)
+
+    def on_added(self, call: Call, may_wait: bool = False) -> None:
+        """Arrange the flush for a call that was submitted, or that a further caller has joined."""
+        self._batched += 1
         # A large call spreads over all partitions, so an early flush would make many small frames.
         limit = BATCH_MAX if call.batched else self._batch_limit
         if self._batched >= limit and self._batched >= call.batch_min:
             self._send()
         elif not (self._flush_scheduled or may_wait):
-            self._flush_scheduled = True
-            self.loop.call_soon(self._flush)
+            self.flush_soon()
 
-    def submit_later(self, call: Call) -> None:
-        """See `Channel.submit_later`. The core has the call at once, and only the flush waits."""
-        self.submit(call, may_wait=self._burst is not None)
-        if self._burst is None:
+    def join_later(self, part: Part) -> None:
+        """See `Channel.join_later`. The core has the part at once, and only the flush waits."""
+        self._batched += 1
+        part.join(self)
+        if self._burst is None and self.loop is not None:
             self._begin_burst()
+            self.flush_soon()
+
+    def join_soon(self, part: Part) -> None:
+        part.join(self)
+        self.flush_soon()
 
     def _begin_burst(self) -> None:
         assert self.loop is not None
@@ -304,7 +327,7 @@ class Driver:
         found: P | None = self.plugins.get(kind.plugin)
         if found is None:
             assert self.core is not None
-            if not kind.__module__.startswith("coterie."):
+            if is_third_party(kind):
                 self.use_plugins([installed(kind.plugin)])
             endpoints = self.read_at or self.core.nodes.still_in_use()
             environment = Environment(self.now, self.host.warn, endpoints)

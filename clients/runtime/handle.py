@@ -15,7 +15,7 @@ from ..core.sending.nodes import LastSeen
 from ..settings import Settings
 from . import forks
 from .channel import Channel
-from .driver import Driver
+from .driver import Driver, is_third_party
 from .host import REAL_HOST, Host
 from .loop_thread import LoopThread
 
@@ -44,7 +44,8 @@ class Handle:
         self.submit_soon, self.cancel = channel.submit_soon, channel.cancel
         self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
         self.caller, self.set_deadline = channel.caller, channel.set_deadline
-        self.submit_later, self.now = channel.submit_later, channel.now
+        self.join_later, self.join_soon = channel.join_later, channel.join_soon
+        self.now = channel.now
         if settings.has_default_endpoints:
             with_default_endpoints.add(self)
 
@@ -63,7 +64,7 @@ class Handle:
             self.driver.settings = self.settings
 
     def __reduce__(self) -> tuple[Any, ...]:
-        added = [kind for kind in list(self.driver.kinds.values()) if kind not in BUILTIN]
+        added = [kind for kind in list(self.driver.kinds.values()) if is_third_party(kind)]
         arguments = self._id, self.settings, self.thread is not None, *added
         is_moving = self.settings is not self.driver.settings
         last_seen = LastSeen() if is_moving else self.driver.last_seen()

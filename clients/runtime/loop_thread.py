@@ -22,7 +22,7 @@ from . import forks, uwsgi
 from .client_loop import ClientLoop
 from .closing import CLOSE_S, EXIT_S
 from .direct import DirectPath, Selector
-from .driver import BURST_S, Driver
+from .driver import BURST_S, Driver, Part
 from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_eventlet, run_callbacks
 
 T = TypeVar("T")
@@ -161,11 +161,16 @@ class LoopThread:
             self._post(self._adopt)
             raise
 
-    def submit_later(self, call: Call) -> None:
-        step = self.driver.submit_quietly if call.future is None else self._submit
-        self._inbox.append((step, (call,)))
+    def join_later(self, part: Part) -> None:
+        self._inbox.append((self._join, (part,)))
         if not self._in_burst or self._loop is None:
             self._post(self._begin_burst)
+
+    def join_soon(self, part: Part) -> None:
+        self._post(self._join, part)
+
+    def _join(self, part: Part) -> None:
+        self.driver.join_soon(part)
 
     def _begin_burst(self) -> None:
         if not self._in_burst:
@@ -194,17 +199,15 @@ class LoopThread:
         if self._loop is not None:
             self._post(self.driver.submit_quietly, call)
 
-    def send(self, *calls: Call) -> None:
-        """Start calls, and wait until they and all earlier ones have left, but not for responses.
+    def send(self) -> None:
+        """Wait until all earlier calls have left, but not for their responses.
         What several threads send in one turn shares a frame. A no-op after close."""
         forks.check()
         sent = Waiter()
-        self._post(self._send, sent, *calls)
+        self._post(self._send, sent)
         sent.wait()
 
-    def _send(self, sent: Waiter, *calls: Call) -> None:
-        for call in calls:
-            self.driver.submit_quietly(call)
+    def _send(self, sent: Waiter) -> None:
         asyncio.get_running_loop().call_soon(sent.set_result, None)  # after the turn's flush
 
     def cancel(self, call: Call) -> None:
@@ -358,7 +361,7 @@ class LoopThread:
                 self._reject_pending()
 
     async def _close_driver(self) -> None:
-        self._drain()  # what `submit_later` has left
+        self._drain()  # what `join_later` has left
         await self._direct.until_unused()
         self._adopt()  # so that the core releases what an unanswered write has acquired
         await self.driver.close(self._grace_s)
@@ -415,6 +418,8 @@ class LoopThread:
             if step == self._submit:
                 for call in args:
                     _fail(call, CoterieError(CLOSED))
+            elif step == self._join:
+                args[0].set_result(CoterieError(CLOSED))
             elif step == self._send:
                 args[0].set_result(None)
             elif step == self._start_job and not args[0].future.done():

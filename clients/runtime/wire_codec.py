@@ -30,7 +30,7 @@ def _build(plugins: dict[str, Sequence[type[Message]]]) -> Codec:
     messages = BUILTIN_MESSAGES | plugins
     by_plugin = {name: MessageTypes(**message_types(types)) for name, types in messages.items()}
     # Building all decoders would take a fifth of a client's start, and it needs only a few.
-    return Codec(by_plugin, lazy=BUILTIN_MESSAGES)
+    return Codec(by_plugin, lazy=BUILTIN_MESSAGES, trusted=BUILTIN_MESSAGES)
 
 
 def installed(name: str) -> Plugin:

@@ -52,6 +52,7 @@ from ...protocols.replica.migrations import Migrations, machines_of
 from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable, raised
+from ...protocols.wire import BUILTIN_MESSAGES
 from .capacity import capacity_report
 from .engine import Engine
 
@@ -267,4 +268,4 @@ def bus_codec(plugins: Sequence[Plugin]) -> Codec:
         name: MessageTypes(**roles) for name, roles in Registry(plugins).types_by_plugin().items()
     }
     types_by_plugin[Raft.name] = MessageTypes(peer=LOG_MESSAGES)
-    return Codec(types_by_plugin)
+    return Codec(types_by_plugin, trusted=BUILTIN_MESSAGES)

@@ -176,9 +176,10 @@ def test_a_broken_distribution_is_named(name: str, value: str, reason: str) -> N
 
 
 def test_a_lazy_codec_decodes_as_an_eager_one_does() -> None:
+    """The eager one also checks the built-in types, which nodes and clients trust."""
     by_plugin = Registry(builtin()).types_by_plugin()
     types = {name: MessageTypes(**roles) for name, roles in by_plugin.items()}
-    eager, lazy = Codec(types), Codec(types, lazy=BUILTIN_MESSAGES)
+    eager, lazy = Codec(types), Codec(types, BUILTIN_MESSAGES, BUILTIN_MESSAGES)
     (frame,) = eager.encode_response("lock", 42, 0, [1], [Cancelled()])
     assert lazy.decode(frame, 42, [Kind.RESPONSE]) == eager.decode(frame, 42, [Kind.RESPONSE])
     assert len(lazy._decoders) == 1

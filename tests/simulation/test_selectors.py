@@ -90,7 +90,7 @@ class Picker:
             self.site.wait(each_s)
             lease = self.held.pop(0)
             row = Settlement(lease.receipt.id, lease.receipt.token, ACK)
-            self.client._request(SettleRequest(key=lease.queue.name, row=row, lease=lease))
+            self.client._request(SettleRequest(key=lease.queue.name, rows=[row], leases=[lease]))
             self.add_room(1)
             names.append(lease.queue.name)
         return names

@@ -334,7 +334,7 @@ class QueueClient(CoreClient):
     # Short forms of what most tests do
 
     def put_request(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
-        rows = tuple(queue.Row(body) for body in bodies)
+        rows = [queue.Row(body) for body in bodies]
         more = {"defaults": PLAIN, "atomic": len(rows) > 1, **more}
         return PutRequest(key=name, rows=rows, future=object(), **more)
 
@@ -366,7 +366,7 @@ class QueueClient(CoreClient):
 
     def settle_request(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
         row = queue.Settlement(lease.delivery.id, lease.delivery.token, verb, **more)
-        return SettleRequest(key=lease.queue.name, row=row, lease=lease, future=object())
+        return SettleRequest(key=lease.queue.name, rows=[row], leases=[lease], future=object())
 
     def settle(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
         settle_request: SettleRequest = self.submit(self.settle_request(lease, verb, **more))

@@ -521,12 +521,12 @@ class Channel(virtual.Channel):
         self._settlements.wait()
 
     def _ack(self, held: Held, now: bool = False) -> None:
-        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN, sends=not now)
+        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN)
         if now:
-            self._settlements.flush(self._cluster.client._thread, request)
+            self._settlements.flush(self._cluster.client._thread)
         if held.large_key:
             self._settlements.wait()
-            if request.completed and request.result is None:  # or else it may be redelivered
+            if request.is_done and request.result is None:  # or else it may be redelivered
                 self._large.free(held.large_key)
 
     def start_task(self, tag: int) -> bool:

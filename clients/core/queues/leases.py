@@ -28,7 +28,7 @@ STEP = 2_000
 """Leases handled per turn, so that holding many does not stall the client."""
 
 PRUNE_MIN = 64
-"""Schedule entries to keep before pruning those of settled messages."""
+"""Scheduled leases to keep before pruning those of settled messages."""
 
 Renewal: TypeAlias = tuple[Receipt, float]
 """A lease to extend, with the seconds that were left at handover (0 for `auto_extend`)."""
@@ -40,32 +40,37 @@ class LeaseExtender:
     def __init__(self, registry: QueueRegistry, automatic: AutomaticSettlements) -> None:
         self._registry = registry
         self._automatic = automatic
-        self._schedule: list[tuple[float, int, Receipt]] = []
-        self._added = 0
+        self._schedule: list[tuple[float, int, list[Receipt]]] = []
+        """Leases that are handed over together share an entry. Most are settled before its time."""
+        self._added = self._scheduled = 0
         self._prune_above = PRUNE_MIN
         self._unread: dict[QueueState, list[Renewal]] = {}
         """Renewals that wait for the next read of their queue's settings."""
         self._reading: dict[QueueState, None] = {}
         self._ready: deque[Renewal] = deque()
 
-    def on_handover(self, lease: Lease, auto_extend: bool, now: float) -> None:
-        """Give the program a full lease, and with `auto_extend` keep extending it."""
-        receipt, left_s = lease.receipt, lease.expires_at - now
-        if lease.delivery.begun:
-            full_s = max(_visibility(lease.queue), lease.delivery.left_us / 1e6)
-            if left_s < FRESH_FRACTION * full_s:
-                self._renew(receipt, left_s)
-        if auto_extend:
-            self.keep(lease, now)
+    def on_handover(self, leases: list[Lease], now: float) -> None:
+        """Give the program full leases. A report of its start restarts one that has not begun."""
+        for lease in leases:
+            if lease.delivery.begun:
+                full_s = max(_visibility(lease.queue), lease.delivery.left_us / 1e6)
+                if (left_s := lease.expires_at - now) < FRESH_FRACTION * full_s:
+                    self._renew(lease.receipt, left_s)
 
-    def keep(self, lease: Lease, now: float) -> None:
-        """Extend a lease until the program settles or drops its message."""
-        receipt, left_s = lease.receipt, lease.expires_at - now
-        if receipt.requested_until != LONG_AGO:
-            left_s = min(left_s, receipt.requested_until - now)
-        receipt.auto_extend = True
-        wait_s = left_s / 3 if lease.delivery.begun else min(left_s / 3, FIRST_EXTENSION_S)
-        self._extend_by(receipt, now + wait_s)
+    def keep(self, leases: list[Lease], now: float) -> None:
+        """Extend leases until the program settles or drops their messages."""
+        ends_at, are_begun = NEVER, True
+        for lease in leases:
+            receipt = lease.receipt
+            receipt.auto_extend = receipt.is_held
+            are_begun = are_begun and lease.delivery.begun
+            if lease.expires_at < ends_at:
+                ends_at = lease.expires_at
+            if LONG_AGO < receipt.requested_until < ends_at:
+                ends_at = receipt.requested_until
+        at = now + min((ends_at - now) / 3, NEVER if are_begun else FIRST_EXTENSION_S)
+        receipts = [lease.receipt for lease in leases]
+        self._extend_at([one for one in receipts if one.auto_extend and at < one.extend_at], at)
 
     def on_extend(self, receipt: Receipt, seconds: float, now: float) -> None:
         """Note that the program sets the lease's length itself."""
@@ -80,18 +85,23 @@ class LeaseExtender:
 
     def on_deadline(self, now: float) -> None:
         """Renew the leases that are a third of the way through their visibility timeout."""
-        for _ in range(STEP):
-            if not self._schedule or self._schedule[0][0] > now:
-                return
-            at, _, receipt = heapq.heappop(self._schedule)
-            if receipt.auto_extend and not receipt.is_used():
-                receipt.auto_extend, receipt.extend_at = False, NEVER
-            if receipt.auto_extend and receipt.extend_at == at:
-                self._extend_at(receipt, now + _visibility(receipt.queue) / 3)
-                if receipt.renewing:
-                    self._extend(receipt, now)
-                else:
-                    self._renew(receipt, 0.0)
+        handled = 0
+        while handled < STEP and self._schedule and self._schedule[0][0] <= now:
+            at, _, receipts = heapq.heappop(self._schedule)
+            handled += len(receipts)
+            self._scheduled -= len(receipts)
+            for receipt in _still_due(receipts, at):
+                self._on_due(receipt, now)
+
+    def _on_due(self, receipt: Receipt, now: float) -> None:
+        if not receipt.is_used():
+            receipt.auto_extend, receipt.extend_at = False, NEVER
+            return
+        self._extend_at([receipt], now + _visibility(receipt.queue) / 3)
+        if receipt.renewing:
+            self._extend(receipt, now)
+        else:
+            self._renew(receipt, 0.0)
 
     def flush(self, now: float) -> None:
         if self._unread:
@@ -131,20 +141,30 @@ class LeaseExtender:
     def _extend_by(self, receipt: Receipt, at: float) -> None:
         """Extend at `at`, unless an earlier time is scheduled."""
         if at < receipt.extend_at:
-            self._extend_at(receipt, at)
+            self._extend_at([receipt], at)
 
-    def _extend_at(self, receipt: Receipt, at: float) -> None:
-        receipt.extend_at = at
+    def _extend_at(self, receipts: list[Receipt], at: float) -> None:
+        if not receipts:
+            return
+        for receipt in receipts:
+            receipt.extend_at = at
+        if self._scheduled > self._prune_above:  # constant amortized time
+            self._prune()
         self._added += 1
-        heapq.heappush(self._schedule, (at, self._added, receipt))
-        if len(self._schedule) > self._prune_above:  # constant amortized time
-            self._schedule = [
-                entry
-                for entry in self._schedule
-                if entry[2].auto_extend and entry[2].extend_at == entry[0]
-            ]
-            heapq.heapify(self._schedule)
-            self._prune_above = max(PRUNE_MIN, 2 * len(self._schedule))
+        self._scheduled += len(receipts)
+        heapq.heappush(self._schedule, (at, self._added, receipts))
+
+    def _prune(self) -> None:
+        entries = [(at, number, _still_due(some, at)) for at, number, some in self._schedule]
+        self._schedule = [entry for entry in entries if entry[2]]
+        heapq.heapify(self._schedule)
+        self._scheduled = sum([len(receipts) for _, _, receipts in self._schedule])
+        self._prune_above = max(PRUNE_MIN, 2 * self._scheduled)
+
+
+def _still_due(receipts: list[Receipt], at: float) -> list[Receipt]:
+    """Return those that are neither settled nor scheduled for another time."""
+    return [one for one in receipts if one.auto_extend and one.extend_at == at]
 
 
 def _visibility(queue: QueueState) -> float:

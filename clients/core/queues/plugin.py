@@ -51,9 +51,7 @@ from .records import (
     QueueState,
     Receiver,
     Select,
-    SettleBatch,
     SettleRequest,
-    StartRequest,
     Stream,
     Subscription,
     Unsubscribe,
@@ -96,9 +94,12 @@ class QueueClientPlugin(ClientPlugin):
         )
         self._closing = False
         # For callers that share a request.
+        self.join_put = self._puts.join
+        self.singles_of = self._puts.singles_of
         self.join_settlement = self._settlements.join
         self.join_receiver = self._receivers.join
         self.leave_receiver = self._receivers.leave
+        self.on_started = self._receivers.on_started
         # For callers that declare a queue themselves.
         self.is_declared = registry.is_declared
         self.on_configured = registry.on_configured
@@ -120,13 +121,9 @@ class QueueClientPlugin(ClientPlugin):
         if type(request) is Unsubscribe:
             self._unsubscribe(request, now)
             return
-        if type(request) is StartRequest:
-            if request.lease.queue.client == self._registry.core.client:
-                self._receivers.on_started(request.stream, request.lease, now)
-            return
         if type(request) is KeepRequest:
             if request.lease.queue.client == self._registry.core.client:
-                self._leases.keep(request.lease, now)
+                self._leases.keep([request.lease], now)
             return
         registry = self._registry
         request.queue = registry.queues.get(request.key) or registry.queue(request.key)
@@ -136,19 +133,14 @@ class QueueClientPlugin(ClientPlugin):
             if type(request) is PutRequest:
                 self._puts.submit(request)
             elif type(request) is SettleRequest:
-                self._settlements.submit(request)
-                if request.row.verb == EXTEND:
-                    self._on_extend(request, now)
+                self._settle(request, now)
             elif type(request) is Receiver:
                 self._receive(request, now)
-            elif type(request) is SettleBatch:
-                self._settlements.submit_batch(request)
             else:
                 self._join(request)
         except Busy:
-            # The sync API still cancels a rejected request, which must not change any counter. A
-            # settlement may be submitted again.
-            request.completed = type(request) is not SettleRequest
+            # The sync API still cancels a rejected request, which must not change any counter.
+            request.completed = True
             raise
 
     def direct_operation(self, request: Call) -> Put | Settle | Take | None:
@@ -161,12 +153,14 @@ class QueueClientPlugin(ClientPlugin):
         if type(request) is PutRequest and request.rows:
             if not queue.is_declared_with(request.defaults):
                 return None
-            return request.operation_for(queue, request.rows)
+            return request.operation_for(queue, tuple(request.rows))
         if type(request) is Receiver and queue.is_declared_with(request.defaults):
             return self._takes.prepare(request, queue)
-        if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
+        if type(request) is SettleRequest and len(request.rows) == 1:
+            lease = request.leases[0]
             # The extension schedule must learn of an extend.
-            return None if request.row.verb == EXTEND else operation_alone(request)
+            if lease is not None and lease.queue is queue and request.rows[0].verb != EXTEND:
+                return operation_alone(request)
         return None
 
     def direct_result(self, attempt: Attempt, response: object) -> object:
@@ -201,9 +195,11 @@ class QueueClientPlugin(ClientPlugin):
         else:
             self._settlements.submit_alone(request, now)
 
-    def _on_extend(self, request: SettleRequest, now: float) -> None:
-        if request.lease is not None and not request.completed:
-            self._leases.on_extend(request.lease.receipt, request.row.argument_us / 1e6, now)
+    def _settle(self, request: SettleRequest, now: float) -> None:
+        row, lease = request.rows[0], request.leases[0]
+        self._settlements.submit(request)
+        if row.verb == EXTEND and lease is not None and not request.completed:
+            self._leases.on_extend(lease.receipt, row.argument_us / 1e6, now)
 
     def _receive(self, receiver: Receiver, now: float) -> None:
         receiver.stream = self._stream_of(receiver, receiver.queue)
@@ -355,7 +351,7 @@ class QueueClientPlugin(ClientPlugin):
         self._puts.close(error)
         self._waits.close()
         self._selectors.close(error, now)
-        self._receivers.close(error)
+        self._receivers.close(error, now)
         self._takes.flush(now)
         for queue in self._registry.queues.values():
             for request in queue.joins:

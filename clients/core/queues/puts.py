@@ -7,9 +7,13 @@ resubmitted under another sequence number. Blocked puts keep their order.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from operator import attrgetter
 from typing import Any
+
+from msgspec.structs import replace
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
@@ -26,6 +30,7 @@ from ....protocols.queue.messages import (
 )
 from ...errors import Busy, CoterieError, Unavailable
 from ..records import Call
+from .declarations import Defaults
 from .records import PutRequest, QueueState, is_missing
 from .registry import QueueRegistry
 from .waits import QueueWaits
@@ -64,7 +69,7 @@ FULL = Failure(Code.FULL, "the queue is full")
 _number = attrgetter("number")
 
 
-def size_of(rows: tuple[Row, ...]) -> int:
+def size_of(rows: Sequence[Row]) -> int:
     """Estimate the wire size of messages."""
     size = ROW_BYTES * len(rows)
     for row in rows:
@@ -72,6 +77,10 @@ def size_of(rows: tuple[Row, ...]) -> int:
         for name, value in row.headers:
             size += len(name) + len(value)
     return size
+
+
+def _count_of(puts: list[PutRequest]) -> int:
+    return sum([len(put.rows) for put in puts])
 
 
 def _bytes_of(put: PutRequest) -> int:
@@ -118,11 +127,44 @@ class Puts:
         self._admit(put)
         queue = put.queue
         if queue.blocked and put.waits:
-            put.blocked = True
+            put.blocked, put.split = True, None
             queue.blocked.append(put)
         else:
             queue.unsent_puts.append(put)
             self._pending[queue.name] = queue
+
+    def join(self, name: str, defaults: Defaults, row: Row) -> PutRequest | None:
+        """Add a row to the queue's last unsent put, if that is shared and has room."""
+        queue = self._pending.get(name)
+        if queue is None or queue.blocked or not queue.unsent_puts:
+            return None
+        put, size = queue.unsent_puts[-1], size_of((row,))
+        if put.split is None or put.defaults is not defaults or len(put.rows) >= BATCH_ROWS:
+            return None
+        if put.size + size > BATCH_BYTES or self._count >= PUTS_MAX:
+            return None
+        if self._bytes + size > BYTES_MAX:
+            return None
+        put.rows.append(row)
+        put.size += size
+        self._bytes += size
+        self._count += 1
+        self._number += 1
+        return put
+
+    def singles_of(self, put: PutRequest) -> Sequence[PutRequest]:
+        """Give each caller of a pending put a request of its own, and return those."""
+        split, put.split = put.split, None
+        if split is not None and len(put.rows) > 1 and not put.completed:
+            futures = [*[split(1) for _ in put.rows[1:]], put.future]
+            put.singles = [
+                replace(put, rows=[row], size=size_of((row,)), future=future, number=put.number + n)
+                for n, (row, future) in enumerate(zip(put.rows, futures, strict=True))
+            ]
+            if not put.sent:
+                place = put.queue.unsent_puts.index(put)
+                put.queue.unsent_puts[place : place + 1] = put.singles
+        return put.singles or (put,)
 
     def submit_alone(self, put: PutRequest, now: float) -> None:
         put.size = size_of(put.rows)
@@ -172,7 +214,7 @@ class Puts:
 
     def _should_linger(self, queue: QueueState, now: float) -> bool:
         unsent_puts = queue.unsent_puts
-        if not unsent_puts or unsent_puts[-1].atomic or len(unsent_puts) >= BATCH_ROWS:
+        if not unsent_puts or unsent_puts[-1].atomic or _count_of(unsent_puts) >= BATCH_ROWS:
             return False
         if queue.lingering_since is None:
             queue.lingering_since = now
@@ -215,27 +257,28 @@ class Puts:
         if unsent_puts:
             self._registry.declare(unsent_puts[0], now)
         batch: list[PutRequest] = []
-        size = 0
+        size = count = 0
         for index, put in enumerate(unsent_puts):
             if put.completed:
                 continue
             if queue.put_bytes + size >= WINDOW_BYTES:
                 queue.unsent_puts = unsent_puts[index:]
                 break  # resumed by the next response
-            full = size + put.size > BATCH_BYTES or len(batch) >= BATCH_ROWS
+            full = size + put.size > BATCH_BYTES or count + len(put.rows) > BATCH_ROWS
             if batch and (full or put.atomic):
                 self._send(queue, batch, now)
-                batch, size = [], 0
+                batch, size, count = [], 0, 0
             if put.atomic:
                 self._send(queue, [put], now)
                 continue
             batch.append(put)
             size += put.size
+            count += len(put.rows)
         if batch:
             self._send(queue, batch, now)
 
     def _send(self, queue: QueueState, batch: list[PutRequest], now: float) -> None:
-        rows = batch[0].rows if len(batch) == 1 else tuple([p.rows[0] for p in batch])
+        rows = tuple(chain.from_iterable([put.rows for put in batch]))
         for put in batch:
             put.sent = True
             queue.put_bytes += put.size
@@ -260,13 +303,17 @@ class Puts:
             self._fail_unsent(queue, self._closed)
 
     def _apply_result(self, batch: list[PutRequest], result: Any) -> None:
+        ids = result.ids if type(result) is Stored else ()
+        batch[0].queue.on_stored(len(ids))
+        if batch[0].atomic and type(result) is Stored:
+            self._finish(batch[0], ids)
+            return
+        if len(ids) == _count_of(batch):
+            self._on_stored([one for put in batch for one in put.singles or (put,)], ids)
+            return
+        batch = [one for put in batch for one in self.singles_of(put)]
         if type(result) is not Stored:
             self._on_failure(batch, result)
-            return
-        ids = result.ids
-        batch[0].queue.on_stored(len(ids))
-        if batch[0].atomic:
-            self._finish(batch[0], ids)
             return
         self._on_stored(batch[: len(ids)], ids)
         rest, failure = batch[len(ids) :], result.failure or FULL
@@ -277,13 +324,17 @@ class Puts:
             self._on_failure(rest, failure)
 
     def _on_stored(self, puts: list[PutRequest], ids: tuple[int, ...]) -> None:
-        """Finish single puts together. Nothing else finishes a put while it is in flight."""
-        self._count -= len(puts)
+        """Finish puts that are not atomic. Nothing else finishes a put while it is in flight."""
+        self._count -= len(ids)
+        results: list[object] = []
+        end = 0
         for put in puts:
+            start, end = end, end + len(put.rows)
+            results.append(ids[start:end] if end == start + 1 else list(zip(ids[start:end])))
             self._bytes -= put.size
             if put.unblocked:
                 self._retry_resolved(put)
-        self._registry.core.complete_all(puts, zip(ids))
+        self._registry.core.complete_all(puts, results)
 
     def _on_failure(self, batch: list[PutRequest], result: object) -> None:
         """Handle puts that were rejected or whose outcome is unknown."""
@@ -415,7 +466,7 @@ class Puts:
 
     def _finish(self, put: PutRequest, result: object) -> None:
         if not put.completed:
-            self._count -= 1
+            self._count -= put.callers
             self._bytes -= put.size
             self._registry.finish(put, result)
             self._retry_resolved(put)

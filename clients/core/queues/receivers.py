@@ -142,8 +142,9 @@ class Receivers:
         self._discard(stream)
         self._streams.mark_changed(stream)
 
-    def close(self, error: CoterieError) -> None:
+    def close(self, error: CoterieError, now: float) -> None:
         for stream in self._streams:
+            self._begin_started(stream, now)
             self.end(stream, error)
 
     def flush(self, now: float) -> None:
@@ -162,7 +163,7 @@ class Receivers:
 
     def dispatch(self, stream: Stream, now: float) -> None:
         """Serve a stream's receivers from its buffer, and release what is left too long."""
-        taken, stream.taken_directly = stream.taken_directly, 0
+        taken = self._begin_started(stream, now)
         wanted = stream.wanted or min(taken, 1)
         stream.is_stale = stream.holds_stale_messages(now)
         while stream.buffer and stream.receivers and stream.has_room and not stream.is_stale:
@@ -177,11 +178,19 @@ class Receivers:
             if not stream.may_get_more or now >= oldest.certain_until:
                 self._discard(stream)
 
-    def on_started(self, stream: Stream, lease: Lease, now: float) -> None:
-        """Catch up with a thread that has taken a message from the buffer itself."""
-        self._begin(stream, [lease], now)
-        stream.taken_directly += 1
-        self._streams.mark_changed(stream)
+    def on_started(self, stream: Stream, lease: Lease) -> None:
+        """Note a message that a thread has taken from the buffer itself."""
+        if stream.queue.client == self._registry.core.client:
+            stream.started.append(lease)
+            self._streams.mark_changed(stream)
+
+    def _begin_started(self, stream: Stream, now: float) -> int:
+        """Report the starts that `on_started` has noted, and return their number."""
+        if not stream.started:
+            return 0
+        leases, stream.started = stream.started, []
+        self._begin(stream, leases, now)
+        return len(leases)
 
     def discard_prefetched(self, queue: QueueState) -> None:
         """Hand over nothing more that was prefetched: it was recalled, or the queue was deleted."""
@@ -272,10 +281,9 @@ class Receivers:
 
     def _begin(self, stream: Stream, leases: list[Lease], now: float) -> None:
         self._automatic.begin(stream.queue, leases)
-        auto_extend = stream.subscription is not None and stream.subscription.auto_extend
-        for lease in leases:
-            if auto_extend or lease.delivery.begun:
-                self._leases.on_handover(lease, auto_extend, now)
+        self._leases.on_handover(leases, now)
+        if stream.subscription is not None and stream.subscription.auto_extend:
+            self._leases.keep(leases, now)
 
     def _dequeue(self, receiver: Receiver) -> None:
         stream = receiver.stream

@@ -72,7 +72,7 @@ class QueueState(msgspec.Struct, eq=False):
     settings_stale: bool = False
     refreshed_at: float = float("-inf")
     unsent_puts: list[PutRequest] = []
-    settlements: list[SettleRequest | SettleBatch] = []
+    settlements: list[SettleRequest] = []
     automatic: dict[tuple[int, int], tuple[Receipt, Settlement]] = {}
     automatic_in_flight: int = 0
     has_unsent_begin: bool = False
@@ -198,8 +198,12 @@ class QueueRequest(Call, eq=False, kw_only=True):
 
 
 class PutRequest(QueueRequest, eq=False, kw_only=True):
-    """One message to put, or with `atomic` a batch that is stored whole or not at all.
+    """Messages to put. If it is `atomic`, they are stored all or none, and its result is their ids.
+    Otherwise each row has a caller of its own, who gets a tuple with that row's id.
 
+    - `split`: set while further callers may join it. It returns the `future` of the first few.
+    - `singles`: the requests that have replaced it, one for each row. Rows are waited for, refused
+      and cancelled singly.
     - `waits`: block while the queue is full, if its policy allows.
     - `sent`: it may have been stored.
     - `blocked`: waiting for space. `unblocked`: being retried after that.
@@ -212,9 +216,11 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     is_direct_write = True
     batch_min = 256  # a row costs the nodes far less than an entry
 
-    rows: tuple[Row, ...]
+    rows: list[Row]
     size: int = 0
     atomic: bool = False
+    split: Callable[[int], Any] | None = None
+    singles: Sequence[PutRequest] = ()
     sent: bool = False
     blocked: bool = False
     unblocked: bool = False
@@ -224,30 +230,30 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     message_key: str = ""
     replaces: bool = False
 
+    @property
+    def callers(self) -> int:
+        return 1 if self.atomic else len(self.rows)
+
     def operation_for(self, queue: QueueState, rows: tuple[Row, ...]) -> Put:
         """The operation for its own rows, or for those of a batch that it begins."""
         return Put(queue.name, rows, self.atomic, queue.expects, self.message_key, self.replaces)
 
 
 class SettleRequest(QueueRequest, eq=False, kw_only=True):
-    """An ack, nack, release, reject or extend. Without a `future`, its outcome is not reported.
-    `lease` is set if this client received the message. `persistent`: the program cannot repeat it,
-    so the client retries it even after reporting an error."""
+    """Up to `BATCH_ROWS` acks, nacks, releases and rejects, or one extend.
+
+    Its result is the outcome that all rows share, or else a list with that of each row. The outcome
+    of a success is None. Without a `future`, no outcome is reported.
+
+    - `leases`: of each row, or None where another process has received the message.
+    - `is_shared`: further callers may join it until it is sent.
+    - `refused`: the outcomes of last rows that found no room.
+    """
 
     is_direct_write = True
 
-    row: Settlement
-    lease: Lease | None = None
-    persistent: bool = False
-
-
-class SettleBatch(QueueRequest, eq=False, kw_only=True):
-    """Up to `BATCH_ROWS` settlements of messages that this client received, but no extensions. Its
-    result is a list of what a `SettleRequest` would give for each. `is_shared`: further callers
-    may join it until it is sent. `refused`: the results of last rows that found no room."""
-
     rows: list[Settlement]
-    leases: list[Lease]
+    leases: list[Lease | None]
     is_shared: bool = False
     refused: Sequence[object] = ()
 
@@ -262,7 +268,8 @@ class Receipt(msgspec.Struct, eq=False):
     """A lease without its message. Schedules and retries keep this, so that they pin no body.
 
     - `acked`: an ack that went on in the background succeeded, so a repeated one does too.
-    - `persistent`: as for a `SettleRequest`, but for its settlement in a `SettleBatch`.
+    - `persistent`: the program cannot repeat its settlement, so the client retries that even after
+      reporting an error.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `is_used`: returns a false value once the program has dropped the message.
     - `is_begun`: the leader has confirmed the report of its start, so it cannot be recalled.
@@ -296,8 +303,11 @@ class Receipt(msgspec.Struct, eq=False):
 NO_RECEIPT = Receipt(UNKNOWN, 0, 0)
 
 
-class Lease(msgspec.Struct, eq=False):
+class Lease(msgspec.Struct, eq=False, gc=False):
     """A message leased to this client. All times are on the local clock.
+
+    The garbage collector does not follow it. So whatever keeps leases in a `QueueState` must drop
+    them when the core closes.
 
     - `expires_at`, `ttl_at`: the end of the lease as delivered, and of the message's ttl.
     - `certain_until`: a start that is reported by then precedes any expiry or recall.
@@ -396,13 +406,6 @@ class Select(QueueRequest, eq=False, kw_only=True):
     operation: Message = Query()
     selector: Selector
     ranks: dict[Subscription, int] = msgspec.field(default_factory=dict)
-
-
-class StartRequest(QueueRequest, eq=False, kw_only=True):
-    """Tells the core that a thread has taken a message from a stream's buffer (`starts.py`)."""
-
-    stream: Stream
-    lease: Lease
 
 
 class KeepRequest(QueueRequest, eq=False, kw_only=True):
@@ -512,8 +515,8 @@ class Stream(msgspec.Struct, eq=False):
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
     is_stale: bool = False
     prefetch: int = 0
-    taken_directly: int = 0
-    """By worker threads, since the prefetch was last resized."""
+    started: list[Lease] = []
+    """What worker threads have taken from the buffer themselves, since the last turn."""
     recent: RecentDemand = msgspec.field(default_factory=RecentDemand)
     known_token: int = 0
     allowance: int = 0
@@ -600,8 +603,9 @@ class Stream(msgspec.Struct, eq=False):
     def must_confirm(self, leases: Iterable[Lease], now: float) -> bool:
         """Whether the start of these messages must be committed before their handlers run."""
         for lease in leases:
-            may_lose_report = self.has_begun and lease.can_spare_a_delivery
-            if not (may_lose_report or lease.delivery.begun) or now >= lease.certain_until:
+            if now >= lease.certain_until:
+                return True
+            if not (lease.delivery.begun or (self.has_begun and lease.can_spare_a_delivery)):
                 return True
         return False
 

@@ -6,10 +6,10 @@ cluster continues as an automatic one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
-from typing import Any, TypeAlias
+from itertools import chain
+from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
@@ -18,13 +18,11 @@ from ...errors import Busy, Indeterminate, Unavailable, unexpected
 from ..policy import LONG_AGO
 from ..records import Call
 from .automatic import BATCH_ROWS, AutomaticSettlements, Batch, is_transient
-from .records import Lease, QueueState, SettleBatch, SettleRequest, is_missing
+from .records import Lease, QueueState, SettleRequest, is_missing
 from .registry import QueueRegistry
 
 SETTLING_MAX = 65_536
 """Pending settlements beyond this number raise `Busy`."""
-
-Requests: TypeAlias = list[SettleRequest | SettleBatch]
 
 STALE = Failure(
     Code.STALE_LEASE,
@@ -51,40 +49,34 @@ _RETRYING: dict[type, type[Indeterminate]] = {Unavailable: RetryingUnavailable, 
 
 def operation_alone(request: SettleRequest) -> Settle:
     """Return what `submit_alone` sends."""
-    return Settle(request.key or "", (*(row for _, row in _start_of(request)), request.row))
+    return Settle(request.key or "", (*(row for _, row in _starts_of(request)), *request.rows))
 
 
-def _start_of(request: SettleRequest) -> Batch:
+def _starts_of(request: SettleRequest) -> Batch:
     """A settlement on another connection can overtake the report of its start, so it repeats it."""
-    lease = request.lease
-    if lease is None or lease.delivery.begun:
-        return []
-    return [(lease.receipt, Settlement(request.row.id, request.row.token, BEGIN))]
+    return [
+        (lease.receipt, Settlement(lease.receipt.id, lease.receipt.token, BEGIN))
+        for lease in request.leases
+        if lease is not None and not lease.delivery.begun
+    ]
 
 
 def _busy() -> Busy:
     return Busy(f"{SETTLING_MAX} messages are being settled by this client; wait for some of them")
 
 
-def _rows_of(requests: Requests) -> list[Settlement]:
-    rows: list[Settlement] = []
-    for request in requests:
-        if isinstance(request, SettleRequest):
-            rows.append(request.row)
-        else:
-            rows += request.rows
-    return rows
+def _rows_of(requests: list[SettleRequest]) -> list[Settlement]:
+    return list(chain.from_iterable([request.rows for request in requests]))
 
 
-def _operations_of(requests: Requests) -> Iterator[Requests]:
+def _operations_of(requests: list[SettleRequest]) -> Iterator[list[SettleRequest]]:
     """Divide requests into lists of at most `BATCH_ROWS` rows."""
     start = total = 0
     for position, request in enumerate(requests):
-        count = 1 if isinstance(request, SettleRequest) else len(request.rows)
-        if total + count > BATCH_ROWS:
+        if total + len(request.rows) > BATCH_ROWS:
             yield requests[start:position]
             start, total = position, 0
-        total += count
+        total += len(request.rows)
     yield requests[start:]
 
 
@@ -98,54 +90,38 @@ class Settlements:
         self._count = 0
 
     def submit(self, request: SettleRequest) -> None:
-        """Accept a caller's settlement. Raises `Busy`."""
-        if request.lease is not None and request.lease.queue.client != request.queue.client:
+        """Accept a caller's settlements. The outcome of those beyond the limit is `Busy`."""
+        queue, first = request.queue, request.leases[0]
+        if first is not None and first.queue.client != queue.client:
             self._registry.finish(request, INHERITED)
             return
-        if self._count >= SETTLING_MAX:
-            busy = _busy()
-            result = self._on_failure(request.row, request.lease, request.persistent, busy)
-            if result is busy:
-                raise busy
-            self._finish(request, result)
+        room = max(0, SETTLING_MAX - self._count)
+        if len(request.rows) > room:
+            request.refused = self._failures(request, _busy(), room)
+            del request.rows[room:], request.leases[room:]
+        if not room:
+            self._finish(request, [])
             return
-        self._count += 1
-        queue = request.queue
+        self._count += len(request.rows)
         queue.settlements.append(request)
         self._pending[queue.name] = queue
 
-    def submit_batch(self, batch: SettleBatch) -> None:
-        queue = batch.queue
-        if batch.leases[0].queue.client != queue.client:
-            self._finish(batch, [INHERITED] * len(batch.rows))
-            return
-        room = max(0, SETTLING_MAX - self._count)
-        if len(batch.rows) > room:
-            batch.refused = self._failures(batch, _busy(), room)
-            del batch.rows[room:], batch.leases[room:]
-        if not room:
-            self._finish(batch, batch.refused)
-            return
-        self._count += len(batch.rows)
-        queue.settlements.append(batch)
-        self._pending[queue.name] = queue
-
-    def join(self, lease: Lease, row: Settlement) -> SettleBatch | None:
-        """Add a settlement to the queue's last unsent request, if that is a batch with room."""
+    def join(self, lease: Lease, row: Settlement) -> SettleRequest | None:
+        """Add a settlement to the queue's last unsent request, if that is shared and has room."""
         queue = lease.queue
         if self._pending.get(queue.name) is not queue or self._count >= SETTLING_MAX:
             return None
-        batch = queue.settlements[-1]
-        if type(batch) is not SettleBatch or not batch.is_shared or len(batch.rows) >= BATCH_ROWS:
+        request = queue.settlements[-1]
+        if not request.is_shared or len(request.rows) >= BATCH_ROWS:
             return None
         self._count += 1
-        batch.rows.append(row)
-        batch.leases.append(lease)
-        return batch
+        request.rows.append(row)
+        request.leases.append(lease)
+        return request
 
     def submit_alone(self, request: SettleRequest, now: float) -> None:
-        self._count += 1
-        self._send(request.queue, _start_of(request), [request], now)
+        self._count += len(request.rows)
+        self._send(request.queue, _starts_of(request), [request], now)
 
     def flush(self, now: float) -> None:
         if self._pending:
@@ -163,55 +139,44 @@ class Settlements:
                 for some in _operations_of(requests):
                     self._send(queue, [], some, now)
 
-    def _send(self, queue: QueueState, automatic: Batch, requests: Requests, now: float) -> None:
+    def _send(
+        self, queue: QueueState, automatic: Batch, requests: list[SettleRequest], now: float
+    ) -> None:
         queue.automatic_in_flight += bool(automatic)
         rows = _rows_of(requests)
         done = partial(self._on_response, automatic, requests, len(rows))
         operation = Settle(queue.name, (*[row for _, row in automatic], *rows))
         self._registry.send(queue, operation, done, now)
 
-    def _on_response(self, automatic: Batch, requests: Requests, count: int, call: Call) -> None:
+    def _on_response(
+        self, automatic: Batch, requests: list[SettleRequest], count: int, call: Call
+    ) -> None:
         self._count -= count
         result: Any = call.result
         if automatic:
             self._automatic.on_result(requests[0].queue, automatic, call)
         if type(result) is not Settled:
+            cause = STALE if is_missing(result) else result
             for request in requests:
-                self._fail(request, STALE if is_missing(result) else result)
+                self._finish(request, self._failures(request, cause))
             return
-        results = iter(
-            [None if one == DONE else STALE for one in result.outcomes[len(automatic) :]]
-        )
+        end = len(automatic)
         for request in requests:
-            if isinstance(request, SettleRequest):
-                failure = next(results)
-                if request.lease is not None and (failure or request.row.verb != EXTEND):
-                    request.lease.receipt.auto_extend = False
-                elif request.lease is not None:
-                    length_s = request.row.argument_us / 1e6
-                    request.lease.receipt.extended_until = call.submitted_at + length_s
-                self._finish(request, failure)
+            start, end = end, end + len(request.rows)
+            outcomes = [None if one == DONE else STALE for one in result.outcomes[start:end]]
+            row, first = request.rows[0], request.leases[0]
+            if first is not None and row.verb == EXTEND and outcomes[0] is None:
+                first.receipt.extended_until = call.submitted_at + row.argument_us / 1e6
             else:
-                for lease in request.leases:
+                for lease in filter(None, request.leases):
                     lease.receipt.auto_extend = False
-                self._finish(request, [*islice(results, len(request.rows)), *request.refused])
+            self._finish(request, outcomes)
 
-    def _fail(self, request: SettleRequest | SettleBatch, cause: object) -> None:
-        if isinstance(request, SettleRequest):
-            result = self._on_failure(request.row, request.lease, request.persistent, cause)
-        else:
-            result = [*self._failures(request, cause), *request.refused]
-        self._finish(request, result)
+    def _failures(self, request: SettleRequest, cause: object, start: int = 0) -> list[object]:
+        pairs = zip(request.rows[start:], request.leases[start:], strict=True)
+        return [self._on_failure(row, lease, cause) for row, lease in pairs]
 
-    def _failures(self, batch: SettleBatch, cause: object, start: int = 0) -> list[object]:
-        return [
-            self._on_failure(row, lease, lease.receipt.persistent, cause)
-            for row, lease in zip(batch.rows[start:], batch.leases[start:], strict=True)
-        ]
-
-    def _on_failure(
-        self, row: Settlement, lease: Lease | None, persistent: bool, result: object
-    ) -> object:
+    def _on_failure(self, row: Settlement, lease: Lease | None, result: object) -> object:
         """Handle a settlement that was not confirmed, and return the result for its caller."""
         if lease is None:
             return result
@@ -220,13 +185,15 @@ class Settlements:
             receipt.requested_until = LONG_AGO
             return result
         receipt.auto_extend = False  # the program has finished with the message
-        if not (persistent and is_transient(result)):
+        if not (receipt.persistent and is_transient(result)):
             return result
         self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
         cause = unexpected(result)
         kind = _RETRYING.get(type(cause), Indeterminate)
         return kind(f"settling the message is still being retried: {cause}")
 
-    def _finish(self, request: Call, result: object) -> None:
+    def _finish(self, request: SettleRequest, outcomes: Sequence[object]) -> None:
         if request.future is not None:
-            self._registry.finish(request, result)
+            outcomes = [*outcomes, *request.refused]
+            are_alike = outcomes.count(outcomes[0]) == len(outcomes)
+            self._registry.finish(request, outcomes[0] if are_alike else outcomes)

@@ -19,8 +19,8 @@ MARGIN_S = 0.5
 """What must be left of a lease. The frame can wait 0.2 s in the kernel, and has to arrive first."""
 
 
-class Start(msgspec.Struct):
-    """Send `frame` to `endpoint`, then `claim` the message and submit a `StartRequest`."""
+class Start(msgspec.Struct, gc=False):
+    """Send `frame` to `endpoint`, then `claim` the message and tell the core by `on_started`."""
 
     stream: Stream
     lease: Lease

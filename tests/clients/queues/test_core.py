@@ -795,9 +795,7 @@ def test_settlements_in_flight_are_bounded(
     first, second = got(user, "jobs", 2)
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 1)
     user.queues.submit(user.settle_request(first, ACK), user.now)
-    with pytest.raises(Busy):
-        user.queues.submit(user.settle_request(second, ACK), user.now)
-    user.exchange()
+    assert type(user.settle(second, ACK).result) is Busy
     assert user.settle(second, ACK).result is None
 
 

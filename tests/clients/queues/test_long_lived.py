@@ -14,7 +14,6 @@ from coterie.clients.core.queues.prefetch import RecentDemand
 from coterie.clients.core.queues.records import (
     Receiver,
     SettleRequest,
-    StartRequest,
     Subscription,
 )
 from coterie.clients.errors import Busy, Indeterminate, Unavailable
@@ -144,7 +143,7 @@ def test_a_release_is_sent_again_if_the_client_had_too_many_calls(cluster, user,
 def channel_of(user):
     """A channel on which a request completes after a timeout's worth of simulated time."""
 
-    def submit(request):
+    def submit(request, may_wait=False):
         user.submit(request)
         user.pass_time(7.0, step=0.5)
         if request.future is not None:
@@ -158,6 +157,7 @@ def channel_of(user):
         caller=lambda: None,
         submit=submit,
         submit_soon=submit,
+        flush_soon=lambda: None,
         state=lambda kind: SimpleNamespace(add=lambda message, lease: None),
     )
     channel.driver = channel
@@ -214,7 +214,7 @@ def test_a_persistent_settlement_outlasts_the_limit_on_settlements(
 ):
     fill(cluster, 1)
     request = user.settle_request(user.get("jobs").result[0], verb)
-    request.persistent = True
+    request.leases[0].receipt.persistent = True
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
     error = user.submit(request).result
     assert isinstance(error, Indeterminate) and isinstance(error, Busy)
@@ -275,7 +275,7 @@ def test_an_ack_and_the_next_begun_report_share_an_operation(cluster, user):
     before = cluster.table("jobs").queues["jobs"].delivered
     plugin = user.core._plugins.by_name["queue"]
     row = Settlement(finished.delivery.id, finished.delivery.token, ACK)
-    ack = SettleRequest(key="jobs", row=row, lease=finished, future=object())
+    ack = SettleRequest(key="jobs", rows=[row], leases=[finished], future=object())
     plugin.submit(ack, user.now)
     plugin.submit(Receiver(key="jobs", subscription=subscription), user.now)
     plugin.flush(user.now)
@@ -466,7 +466,7 @@ def test_a_direct_start_begins_one_message_and_extends_its_lease(cluster, user):
     subscription = fast_worker(user)
     start = user.queues.prepare_start(subscription, user.now)
     assert start.claim()
-    user.queues.submit(StartRequest(key="jobs", stream=start.stream, lease=start.lease), user.now)
+    user.queues.on_started(start.stream, start.lease)
     user.pass_time(5.0)
     assert record_of(cluster, start.lease).deliveries == 1
     assert cluster.counts("jobs") == (96, 0, 1, 0)
@@ -479,7 +479,7 @@ def test_direct_starts_count_as_demand(cluster, user):
     for _ in range(3):
         start = user.queues.prepare_start(subscription, user.now)
         assert start.claim()
-        user.queues.submit(StartRequest(key="jobs", stream=stream, lease=start.lease), user.now)
+        user.queues.on_started(stream, start.lease)
     stream.recent = RecentDemand()
     user.queues.flush(user.now)
     assert stream.prefetch == 2

@@ -1,6 +1,7 @@
 """Callers that share a request still succeed, fail and leave alone."""
 
 import asyncio
+import random
 
 import pytest
 
@@ -84,8 +85,8 @@ def test_a_task_gets_no_message_that_was_chosen_before_a_freeze(run, monkeypatch
             leases[0].certain_until = 0.0
             set_result(callers, leases)
 
-        monkeypatch.setattr(Callers, "set_result", set_late)
         await queue.put(b"a")
+        monkeypatch.setattr(Callers, "set_result", set_late)
         message = await anext(queue.messages())
         assert message.deliveries == 1
         await message.ack()  # its start is committed by then
@@ -117,6 +118,65 @@ def test_the_puts_of_a_turn_share_an_operation_and_end_alone(run):
         results = await asyncio.gather(*tasks, return_exceptions=True)
         assert int(results[197]) - int(results[0]) == 197
         assert [type(one) for one in results[198:]] == [coterie.Full] * 2
+
+    run(test)
+
+
+def test_the_puts_of_a_turn_share_a_request_and_are_cancelled_alone(run):
+    async def test(queue):
+        await queue.put(b"first")
+        tasks = [asyncio.create_task(queue.put(b"%d" % n, headers={"n": str(n)})) for n in range(4)]
+        await asyncio.sleep(0)
+        plugin = queue._channel.driver.plugins["queue"]
+        assert len(plugin._registry.queues[queue.name].unsent_puts) == 1
+        tasks[1].get_coro().close()  # as a cancellation that arrives before the flush
+        ids = await asyncio.gather(tasks[0], *tasks[2:])
+        stored = [(one.id, one.body) for one in await queue.peek(10)]
+        assert stored[1:] == list(zip(ids, [b"0", b"2", b"3"], strict=True))
+        tasks[1].cancel()
+        await asyncio.gather(tasks[1], return_exceptions=True)
+
+    run(test)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_shared_puts_are_stored_once_through_cancellations_and_a_full_queue(run, seed):
+    async def drain(queue, received):
+        async for message in queue:
+            received.append((int(message.body), message.id))
+            await message.ack()
+
+    async def test(queue):
+        draw, tasks, received = random.Random(seed), [], []
+        await queue.configure(max_length=20, on_full="block")
+        draining = asyncio.create_task(drain(queue, received))
+        while len(tasks) < 150:
+            for _ in range(draw.randrange(1, 30)):
+                tasks.append(asyncio.create_task(queue.put(b"%d" % len(tasks))))
+            await asyncio.sleep(draw.choice([0, 0, 0.002, 0.02]))
+            for task in draw.sample(tasks[-30:], min(2, len(tasks))):
+                task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        await queue.join()
+        draining.cancel()
+        confirmed = {(n, one) for n, one in enumerate(results) if type(one) is str}
+        assert {type(one) for one in results} == {str, asyncio.CancelledError}
+        assert confirmed <= set(received)
+        assert len({number for number, _ in received}) == len(received)
+        puts = queue._channel.driver.plugins["queue"]._puts
+        assert (puts._count, puts._bytes) == (0, 0)
+
+    run(test)
+
+
+def test_shared_puts_that_wait_for_room_keep_their_order(run):
+    async def test(queue):
+        await queue.configure(max_length=3, on_full="block")
+        puts = asyncio.gather(*[queue.put(b"%d" % number) for number in range(12)])
+        for number in range(12):
+            async with await queue.get() as message:
+                assert int(message.body) == number
+        await puts
 
     run(test)
 

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from .....clients.core.queues.plugin import QueueClientPlugin
-from .....clients.core.queues.records import StartRequest
 from .....clients.errors import Full
 from .....clients.queues.consumer import AsyncMessages
+from .....clients.queues.starts import StartReport
 from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
 from .backpressure import BlockedProducer
@@ -206,5 +206,5 @@ class QueueUser:
             record = queue.store.leased.get(delivery.id)
             if record and record.token == delivery.token and record.begun and not delivery.begun:
                 process.reach("start_proposed")
-        host.driver.submit(StartRequest(key=name, stream=start.stream, lease=start.lease))
+        host.driver.join_soon(StartReport(start.stream, start.lease))
         return messages._inbox.add([start.lease])

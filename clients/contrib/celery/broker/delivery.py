@@ -14,9 +14,9 @@ from functools import partial
 from .....bus.signals import reraise_if_from_signal
 from .....protocols.plugin import Failure
 from .....protocols.queue.messages import RELEASE
-from ....core.queues.records import SettleRequest
 from ....errors import CoterieError
 from ....queues.message import Message
+from ....queues.sharing import BackgroundSettlement
 from ....runtime.channel import Channel
 from ....runtime.loop_thread import LoopThread
 from ....runtime.sync_api import blocking
@@ -30,7 +30,7 @@ SETTLING_MAX = 1_000
 def release_soon(message: Message) -> None:
     """For a signal handler or the client's thread, which may neither take a lock nor wait."""
     request = message._request(RELEASE)
-    request.persistent = True
+    message._lease.receipt.persistent = True
     message._mark_settled()
     message._channel.submit_soon(request)
 
@@ -44,8 +44,8 @@ class Settlements:
 
     def __init__(self, breaker: Breaker) -> None:
         self._breaker = breaker
-        self._pending: deque[tuple[Message, SettleRequest]] = deque()
-        self._unsent: deque[tuple[Channel, SettleRequest]] = deque()
+        self._pending: deque[tuple[Message, BackgroundSettlement]] = deque()
+        self._unsent: deque[tuple[Channel, BackgroundSettlement]] = deque()
         self._is_held = False
         self._lock = threading.RLock()
 
@@ -58,17 +58,14 @@ class Settlements:
         self._is_held = False
         self._send()
 
-    def add(
-        self, message: Message, verb: int, reason: str = "", *, sends: bool = True
-    ) -> SettleRequest:
-        """Without `sends`, the caller must pass the result to `flush`."""
-        channel, request = message._channel, message._request(verb, 0, reason)
-        request.future, request.persistent = channel.future(), True
+    def add(self, message: Message, verb: int, reason: str = "") -> BackgroundSettlement:
+        channel = message._channel
+        channel.attach()
+        request = BackgroundSettlement(message._lease, message._row(verb, 0, reason))
         message._mark_settled()
         with self._lock:
             self._pending.append((message, request))
-            if sends:
-                self._unsent.append((channel, request))
+            self._unsent.append((channel, request))
             if not self._is_held:
                 self._send()
         self._collect()
@@ -80,17 +77,17 @@ class Settlements:
         for message in messages:
             self.add(message, RELEASE)
 
-    def flush(self, thread: LoopThread, *requests: SettleRequest) -> None:
-        """Wait until these and all others have left this process, but not for the responses."""
+    def flush(self, thread: LoopThread) -> None:
+        """Wait until all have left this process, but not for the responses."""
         with self._lock:
             self._send()
-        thread.send(*requests)
+        thread.send()
 
     def wait(self) -> None:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
         with self._lock:
             # Not only those at the head: one queue's partition may be down while others work.
-            done = [request.completed for _, request in self._pending]
+            done = [request.is_done for _, request in self._pending]
             ordered = sorted(zip(done, self._pending, strict=True), key=lambda each: not each[0])
             self._pending = deque(entry for _, entry in ordered)
             self._collect()
@@ -106,11 +103,11 @@ class Settlements:
         with contextlib.suppress(IndexError):  # another thread took the last one
             while self._unsent:
                 channel, request = self._unsent.popleft()
-                channel.submit_soon(request)
+                channel.join_soon(request)
 
     def _collect(self) -> None:
         with self._lock:
-            while self._pending and self._pending[0][1].completed:
+            while self._pending and self._pending[0][1].is_done:
                 message, request = self._pending.popleft()
                 if type(request.result) is Failure:
                     logger.warning("%r was not settled: %s", message, request.result.text)
@@ -123,13 +120,13 @@ class _Completion:
         self._impl = self
         self._channel = channel
 
-    async def _wait(self, requests: list[SettleRequest]) -> bool:
+    async def _wait(self, requests: list[BackgroundSettlement]) -> bool:
         """Return False if the cluster did not answer in time."""
         driver = self._channel.driver
         done = await self._channel.run(
             partial(
                 driver.until,
-                lambda: all(request.completed for request in requests),
+                lambda: all(request.is_done for request in requests),
                 driver.settings.timeout,
             )
         )
