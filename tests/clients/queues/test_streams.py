@@ -1393,8 +1393,7 @@ def test_a_failed_ack_stops_auto_extend(
     assert type(settle_request.result) is Unavailable
     cluster.lead(group, ENDPOINTS[0])
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
-    with pytest.raises(Busy):
-        user.settle(second, NACK)
+    assert type(user.settle(second, NACK).result) is Busy
     user.pass_time(4.0)
     assert cluster.counts("jobs") == (2, 0, 0, 0)
 
