@@ -152,8 +152,8 @@ class Queue:
 
     __slots__ = (
         "_drops_left", "acked", "crowd", "declared", "dedup", "delivered", "dropped", "duplicates",
-        "expired", "finished", "leaves", "name", "outcomes", "pace", "paused", "prefix",
-        "put_count", "redelivered", "refused", "refused_row", "schedules", "settings", "sources",
+        "expired", "finished", "last_row", "leaves", "name", "outcomes", "pace", "paused", "prefix",
+        "put_count", "redelivered", "refused", "schedules", "settings", "sources",
         "store",
     )  # fmt: skip
 
@@ -183,8 +183,8 @@ class Queue:
         """By client: the real time at which it settled its last lease, if that was recent."""
         self.refused = (0, 0, 0)
         """The real time, count and bytes of the last put that found no room."""
-        self.refused_row = PLAIN_ROW
-        """The fixed memory and the overhead of each row of the last put, if it was refused."""
+        self.last_row = PLAIN_ROW
+        """The fixed memory and the overhead of each row of the last put."""
         self.crowd = (0.0, 0, 0)
         """Until when a count of many consumers is used, that count, and the idle ones."""
 
