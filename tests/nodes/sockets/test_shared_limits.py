@@ -25,7 +25,10 @@ from celery.signals import worker_ready
 app = celery.Celery("shop", broker=sys.argv[1], backend=sys.argv[1])
 @app.task(name="leave", ignore_result=True)
 def leave(): os._exit(42)
-worker_ready.connect(lambda **_: leave.delay(), weak=False)
+@worker_ready.connect
+def send_after_making_room(**_):
+    app.control.purge()
+    leave.delay()
 app.worker_main(["--quiet", "worker", "-P", "solo"])
 """
 
@@ -64,7 +67,7 @@ def test_a_worker_starts_and_deletions_work_at_the_limits():
             [sys.executable, "-c", WORKER, url], capture_output=True, timeout=90
         )
         assert worker.returncode == 42 and b"ERROR" not in worker.stderr, worker.stderr.decode()
-        assert results.clear() and tasks.purge() and client.queue("shop.reply-0").delete()
+        assert results.clear() and client.queue("shop.reply-0").delete()
 
 
 def test_only_its_readers_see_the_largest_user():
