@@ -28,7 +28,7 @@ from .zeromq.monitor import close_events, open_events, read_event
 from .zeromq.options import RawContext, RawSocket, new_socket
 from .zeromq.tcp_info import bytes_written
 
-CORKED_FRAMES = 32
+CORKED_FRAMES = 128
 """The most that the kernel holds, so that the node gets no long burst."""
 
 HANDOVER_MS = 50
@@ -69,7 +69,8 @@ class OneWaySocket:
     def send(self, frame: bytes) -> bool:
         """Return whether the frame is on its way. If not, it may still be sent later."""
         try:
-            if self._has_event():
+            # Looking takes a system call, and a write fails too once the node has reset.
+            if not (self._corks and self._corked) and self._has_event():
                 self._follow_events()
                 return False  # ZeroMQ may not have written the end of its handshake yet
             if (stream := self._stream) is None:
@@ -81,6 +82,7 @@ class OneWaySocket:
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
         except (OSError, zmq.ZMQError) as error:
             reraise_if_from_signal(error)
+            self._corked = 0
             return False
         return sent
 
@@ -128,7 +130,7 @@ class OneWaySocket:
     def _close_stream(self) -> None:
         if self._stream is not None:
             self._stream.close()
-            self._stream = None
+            self._stream, self._corked = None, 0
 
     def close(self) -> None:
         self._close_stream()

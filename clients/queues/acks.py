@@ -1,7 +1,7 @@
 """Acks that the program does not wait for.
 
 Each is an ordinary persistent settlement. The window here bounds how many finished messages a crash
-can redeliver: beyond it, a caller waits for its ack after all.
+can redeliver: beyond it, a caller waits for the earlier acks.
 """
 
 from __future__ import annotations
@@ -92,6 +92,14 @@ class UnconfirmedAcks(ClientState):
             self._report_scheduled = True
             with contextlib.suppress(RuntimeError):  # no thread can start at exit
                 self._driver.run_callbacks([self.report_failures])
+
+    async def wait_for_room(self, channel: Channel) -> None:
+        """Wait for the oldest acks until the window is not full, and report those that failed."""
+        for ack in self.pending.copy():
+            if not self.is_full():
+                break
+            await ack.wait(channel)
+        self.report_failures()
 
     async def wait(self, channel: Channel, queue: str) -> None:
         """Wait for the acks that have been sent to a queue, and report those that failed."""

@@ -41,16 +41,17 @@ class Inbox:
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
+        sub = receiver.subscription
+        if sub is not None and (leases := self._take_directly(sub, receiver.max_messages)):
+            return self.add(leases, sub)
         return await self._receive(receiver, endless=False)
 
     async def receive_next(self, sub: Subscription) -> list[Any]:
         """As `receive`, for one message. The wait goes on if the cluster is replaced."""
         driver = self.channel.driver
         if driver.is_sync:
-            if sub.starts_directly and (
-                lease := driver.state(DirectStarts).take(self.channel, sub)
-            ):
-                return self.add([lease], sub)
+            if leases := self._take_directly(sub, 1):
+                return self.add(leases, sub)
             receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
             return await self._receive(receiver, endless=True)
         while True:
@@ -67,6 +68,14 @@ class Inbox:
                 release(driver, result)
             elif result is not None and not self._is_replaced(receiver, result):
                 raise _error(receiver, result)
+
+    def _take_directly(self, sub: Subscription, most: int) -> list[Lease]:
+        leases: list[Lease] = []
+        if sub.starts_directly:
+            starts = self.channel.driver.state(DirectStarts)
+            while len(leases) < most and (lease := starts.take(self.channel, sub)):
+                leases.append(lease)
+        return leases
 
     async def _receive(self, receiver: Receiver, *, endless: bool) -> list[Any]:
         while True:

@@ -250,14 +250,17 @@ class BaseMessage:
         channel = self._channel
         channel.attach()
         acks = channel.driver.state(UnconfirmedAcks)
-        waits = acks.is_full() or not self._lease.can_spare_a_delivery
-        ack = PendingAck(acks, self._lease, self._row(ACK, 0 if waits else UNATTENDED))
-        channel.commit(
-            self._send_ack, acks, channel.join_soon if waits else channel.join_later, ack
-        )
-        if waits or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
+        can_spare = self._lease.can_spare_a_delivery
+        is_awaited = acks.is_full() or not can_spare
+        ack = PendingAck(acks, self._lease, self._row(ACK, 0 if is_awaited else UNATTENDED))
+        # The first half of the window is confirmed while the second fills.
+        is_urgent = is_awaited or len(acks.pending) == UNCONFIRMED_MAX // 2
+        join = channel.join_soon if is_urgent else channel.join_later
+        channel.commit(self._send_ack, acks, join, ack)
+        if not can_spare:
             await ack.wait(channel)
-            acks.report_failures()
+        if is_awaited or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
+            await acks.wait_for_room(channel)
 
     def _send_ack(
         self, acks: UnconfirmedAcks, join: Callable[[PendingAck], None], ack: PendingAck
@@ -336,7 +339,7 @@ class AsyncMessage(BaseMessage):
         Raises `StaleLease` if it was already redelivered. After `Indeterminate` it may still be
         redelivered: delivery is at least once.
 
-        Without `wait`, the ack is sent within 5 ms, and is unconfirmed as a consumer's is. A crash
+        Without `wait`, the ack is sent within 15 ms, and is unconfirmed as a consumer's is. A crash
         or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
         a handler's errors.
         """

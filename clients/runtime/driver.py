@@ -48,7 +48,7 @@ BATCH_MIN, BATCH_MAX = 64, 512
 Without that, client and cluster would alternate instead of working in parallel (the early flush
 adds 20 % throughput at 256 tasks)."""
 
-BURST_S = 0.005
+BURST_S = 0.015
 """How often the parts of `join_later` are sent while they keep coming."""
 
 
@@ -142,7 +142,7 @@ class Driver:
         # Cheaper than get_running_loop(), which makes a system call.
         if loop is None or not loop.is_running() or os_thread_id() != self._thread_id:
             loop = self.attach()
-        return loop.create_future()
+        return asyncio.Future(loop=loop)  # `create_future` is a further call
 
     def caller(self) -> object:
         forks.check()

@@ -34,6 +34,8 @@ CODE = ("__init__.py", "__main__.py", "bench", "bus", "clients", "nodes", "proto
 
 ROUNDS = 5
 
+DISTRIBUTION_PREFIX = "/usr"
+
 
 class Set(NamedTuple):
     """Arguments of `coterie bench`, or tests that record their figures as properties."""
@@ -108,8 +110,15 @@ def machine() -> str:
     model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     return (
         f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()}), "
-        f"{platform.system()} and {platform.python_implementation()} {platform.python_version()}"
+        f"{platform.system()} and {python_build()}"
     )
+
+
+def python_build() -> str:
+    name = f"{platform.python_implementation()} {platform.python_version()}"
+    if sys.base_prefix != DISTRIBUTION_PREFIX:
+        return name
+    return f"{platform.freedesktop_os_release()['NAME']}'s build of {name}"
 
 
 def results_to_extend(path: Path, names: tuple[str, ...]) -> dict[str, Any]:
@@ -208,6 +217,10 @@ def main(names: tuple[str, ...], list_sets: bool, path: Path) -> None:
         return
     if Path(coterie.__file__).resolve().parent != ROOT:
         raise click.ClickException(f"{coterie.__file__} is another copy; run 'pip install -e .'")
+    if path == RESULTS and sys.base_prefix != DISTRIBUTION_PREFIX:
+        raise click.ClickException(
+            f"{sys.base_prefix} is not the distribution's Python; use '/usr/bin/python3 -m venv'"
+        )
     results = results_to_extend(path, names)
     for name in names:
         results["sets"].pop(name, None)

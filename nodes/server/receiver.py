@@ -18,6 +18,7 @@ from ...bus.publications import Gaps
 from ...protocols.allowances import Allowance
 from ...protocols.common.load import is_renewal
 from ...protocols.plugin import FOREVER, Request
+from ...protocols.queue.messages import Started
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
 from .fair_queue import FairQueue, Limits
@@ -174,12 +175,35 @@ class Receiver:
         while True:
             received = self._sockets.receive_clients(CLIENT_BATCH)
             frames += len(received)
-            for route, frame in received:
-                operations += self._receive_request(engine, route, frame, began)
+            operations += self._receive_requests(engine, received, began)
             if len(received) < CLIENT_BATCH or frames >= FRAMES_PER_TURN or self._clock() >= until:
                 return operations
 
-    def _receive_request(self, engine: Engine, route: bytes, frame: bytes, began: float) -> int:
+    def _receive_requests(
+        self, engine: Engine, received: list[tuple[bytes, bytes]], began: float
+    ) -> int:
+        """Pass the frames on, and return the number of their operations.
+
+        A fast worker sends a frame for each job that it starts. Consecutive ones share a request.
+        """
+        last, size, operations = None, 0, 0
+        for route, frame in received:
+            if (request := self._decode(engine, route, frame, began)) is None:
+                continue
+            operations += len(request.operations)
+            if last is not None and _are_starts_of_one_worker(last, request):
+                last.sequences = [*last.sequences, *request.sequences]
+                last.operations = [*last.operations, *request.operations]
+                size += len(frame)
+                continue
+            if last is not None:
+                self._pass_on(engine, last, size)
+            last, size = request, len(frame)
+        if last is not None:
+            self._pass_on(engine, last, size)
+        return operations
+
+    def _decode(self, engine: Engine, route: bytes, frame: bytes, began: float) -> Request | None:
         try:
             plugin, _, envelope = self._codec.decode(
                 frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
@@ -190,10 +214,8 @@ class Receiver:
             elif malformed.reason == "plugin" and (response := refuse_unknown(engine, frame)):
                 self._sockets.send_client(route, response)
             self._drop(malformed.reason)
-            return 0
+            return None
         assert isinstance(envelope, RequestFrame)
-        count = len(envelope.operations)
-        self._on_request(route, plugin, envelope.client, envelope.session, count)
         request = Request(
             plugin,
             envelope.client,
@@ -209,12 +231,26 @@ class Receiver:
         )
         if envelope.keys:
             request.keys = envelope.keys_by_sequence()
-        if count == 1 and is_renewal(envelope.operations[0]):
+        return request
+
+    def _pass_on(self, engine: Engine, request: Request, size: int) -> None:
+        count = len(request.operations)
+        self._on_request(request.route, request.plugin, request.client, request.session, count)
+        if count == 1 and is_renewal(request.operations[0]):
             engine.on_request(request)  # it never waits
         else:
-            self._busy_at = began
-            self.requests.add(engine, request, len(frame))
-        return count
+            self._busy_at = request.received_s
+            self.requests.add(engine, request, size)
 
     def _drop(self, cause: str) -> None:
         self._counters.dropped[cause] += 1
+
+
+def _are_starts_of_one_worker(first: Request, second: Request) -> bool:
+    if len(second.operations) != 1 or type(second.operations[0]) is not Started:
+        return False
+    if not first.operations or type(first.operations[0]) is not Started:
+        return False
+    if first.principals or second.principals or first.keys or second.keys:
+        return False
+    return (first.route, first.client, first.group) == (second.route, second.client, second.group)

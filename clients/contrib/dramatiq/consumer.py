@@ -92,7 +92,8 @@ class Consumer(dramatiq.Consumer):
         prefetch: int,
         timeout_s: float,
     ) -> None:
-        self._intake = Intake(source)
+        is_main = threading.current_thread() is threading.main_thread()
+        self._intake = Intake(source, starts_directly=not is_main)
         self._name = source.label
         self._find_actor = find_actor
         self._priority_of = priority_of

@@ -25,9 +25,11 @@ class UnloggedStarts:
         """By token."""
         self.due_at = FOREVER
 
-    def add(self, table: QueueTable, client: ClientId, start: Started, now: float) -> None:
-        if _holder_if_prefetched(table, start) == client:
-            self._starts[start.token] = start
+    def add(self, table: QueueTable, client: ClientId, starts: list[Started], now: float) -> None:
+        for start in starts:
+            if _holder_if_prefetched(table, start) == client:
+                self._starts[start.token] = start
+        if self._starts:
             self.due_at = min(self.due_at, now + BEGIN_AFTER_S)
 
     def to_propose(self, table: QueueTable, now: float) -> list[Settle]:

@@ -81,7 +81,8 @@ def test_the_window_bounds_the_number_of_unconfirmed_acks(held, single, reported
         message.ack(wait=False)
     assert not reported
     messages[acks.UNCONFIRMED_MAX].ack(wait=False)  # waits for the client's timeout
-    assert len(reported) == acks.UNCONFIRMED_MAX + 1
+    assert reported  # The oldest ack has made room.
+    until(lambda: len(reported) == acks.UNCONFIRMED_MAX + 1, "all are reported")
     assert all(isinstance(error, coterie.Indeterminate) for error in reported)
     single.resume(0)
     until(lambda: queue.stats()["acked"] == acks.UNCONFIRMED_MAX + 1, "they are retried")

@@ -838,14 +838,17 @@ def test_an_expiry_does_not_overtake_a_start(env: Harness) -> None:
     assert other.id in store.waiting
 
 
-def test_a_start_counts_only_from_the_holder_and_in_a_frame_of_its_own(env: Harness) -> None:
+def test_a_start_counts_only_from_the_holder_and_in_a_frame_of_starts(env: Harness) -> None:
     running, other = prefetch_two(env)
     env.send(running, client=8)
     env.send(Started("q", running.id, other.token))
     env.send(Started("none", running.id, running.token))
-    assert [code(result) for result in env.request(running, other)] == [Code.MALFORMED] * 2
+    assert code(env.request(running, Peek("q"))[0]) == Code.MALFORMED
     wait(env, starts.BEGIN_AFTER_S)
     assert env.table.queues["q"].delivered == 0
+    env.send(running, other)
+    wait(env, starts.BEGIN_AFTER_S)
+    assert env.table.queues["q"].delivered == 2
 
 
 def send_acks(env: Harness, argument: int) -> None:

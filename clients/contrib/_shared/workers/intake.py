@@ -25,12 +25,17 @@ CLOSE_S = 3.0
 
 
 class Intake:
-    """Receives the jobs of one source, for one caller at a time."""
+    """Receives the jobs of one source, for one caller at a time.
 
-    def __init__(self, source: Source) -> None:
+    With `starts_directly`, the caller takes prefetched jobs without a turn of the client's loop.
+    That pays if it asks for few at a time. No signal may interrupt its thread.
+    """
+
+    def __init__(self, source: Source, *, starts_directly: bool = False) -> None:
         self.source = source
         self.is_stopped = False
         self._messages = source.queue.messages()
+        self._messages._impl._subscription.starts_directly = starts_directly
         self._received: deque[Job] = deque()
         self._asked_again = threading.Event()
         self._background: dict[Future[object], None] = {}
