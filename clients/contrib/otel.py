@@ -241,12 +241,12 @@ def _creation_context(message: BaseMessage) -> trace.SpanContext:
 
 
 def _receive(method: Method) -> Method:
-    async def receive(self: Inbox, source: Receiver | Subscription) -> Any:
+    async def receive(self: Inbox, source: Receiver | Subscription, *others: Any) -> Any:
         name = str(source.key) if isinstance(source, Receiver) else source.name
         messages: list[BaseMessage] = []
         try:
             with _ending(_messaging_span("receive", name, SpanKind.CLIENT)) as span:
-                messages = await method(self, source)
+                messages = await method(self, source, *others)
                 if span.is_recording():
                     if isinstance(source, Receiver) and source.max_messages > 1:
                         span.set_attribute("messaging.batch.message_count", len(messages))

@@ -80,7 +80,7 @@ class AsyncMessages:
             if previous is not None and not previous.settled:
                 reference = previous.is_used
                 previous.is_used = partial(is_used_beyond_loop, reference)
-            messages = await self._inbox.receive_next(sub)
+            messages = await self._inbox.receive_next(sub, caller)
         except CoterieError as error:
             if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None
@@ -203,6 +203,7 @@ class AsyncConsumer:
             )
         self.handler = handler
         self._messages = messages
+        messages._subscription.starts_directly = True
         self._loop = loop
         self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency, loop.time)
         self._error: BaseException | None = None

@@ -42,16 +42,17 @@ class Inbox:
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
         sub = receiver.subscription
-        if sub is not None and (leases := self._take_directly(sub, receiver.max_messages)):
+        most = receiver.max_messages
+        if sub and sub.starts_directly and (leases := self._take_directly(sub, most)):
             return self.add(leases, sub)
         return await self._receive(receiver, endless=False)
 
-    async def receive_next(self, sub: Subscription) -> list[Any]:
+    async def receive_next(self, sub: Subscription, caller: object) -> list[Any]:
         """As `receive`, for one message. The wait goes on if the cluster is replaced."""
+        if sub.starts_directly and (leases := self._take_directly(sub, 1)):
+            return self.add(leases, sub, caller)
         driver = self.channel.driver
         if driver.is_sync:
-            if leases := self._take_directly(sub, 1):
-                return self.add(leases, sub)
             receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
             return await self._receive(receiver, endless=True)
         while True:
@@ -64,17 +65,16 @@ class Inbox:
                 raise
             if type(result) is Lease:
                 if driver.now() < result.certain_until:
-                    return self.add([result], sub)
+                    return self.add([result], sub, caller)
                 release(driver, result)
             elif result is not None and not self._is_replaced(receiver, result):
                 raise _error(receiver, result)
 
     def _take_directly(self, sub: Subscription, most: int) -> list[Lease]:
         leases: list[Lease] = []
-        if sub.starts_directly:
-            starts = self.channel.driver.state(DirectStarts)
-            while len(leases) < most and (lease := starts.take(self.channel, sub)):
-                leases.append(lease)
+        starts = self.channel.driver.state(DirectStarts)
+        while len(leases) < most and (lease := starts.take(self.channel, sub)):
+            leases.append(lease)
         return leases
 
     async def _receive(self, receiver: Receiver, *, endless: bool) -> list[Any]:
@@ -101,11 +101,13 @@ class Inbox:
         core = self.channel.driver.core
         return bool(type(result) is Unavailable and core and receiver.queue.client != core.client)
 
-    def add(self, leases: list[Lease], sub: Subscription | None = None) -> list[BaseMessage]:
+    def add(
+        self, leases: list[Lease], sub: Subscription | None = None, caller: object = None
+    ) -> list[BaseMessage]:
         messages: list[BaseMessage] = []
         unacked = self._unacked
         try:
-            caller = self.caller()
+            caller = caller or self.caller()
             batch = Batch(leases) if sub is None and len(leases) > 1 else None
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)

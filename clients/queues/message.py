@@ -206,7 +206,10 @@ class BaseMessage:
         except BaseException:
             receipt.persistent = True  # nobody is left to repeat it
             raise
-        self._on_result(verb, persistent, result)
+        if result is None:
+            self._mark_settled()
+        else:
+            self._on_result(verb, persistent, result)
 
     async def _settle_alone(self, request: SettleRequest, persistent: bool) -> None:
         channel, row, receipt = self._channel, request.rows[0], self._lease.receipt

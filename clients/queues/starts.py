@@ -1,7 +1,7 @@
-"""Lets a fast worker thread take a prefetched message without two thread switches.
+"""Lets a fast worker take a prefetched message without a turn of the core.
 
 The leader must hear of a start before the handler runs, which may kill the process or hold the GIL.
-So the thread sends `Started` on a socket of its own. The core learns of it a little later.
+So the worker sends `Started` on a socket of its own. The core learns of it a little later.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from ..core.queues.records import PLUGIN, Lease, Stream, Subscription
 from ..core.queues.starts import Start
 from ..runtime import forks
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
 from ..runtime.threads import uses_gevent
@@ -43,7 +42,7 @@ class StartReport(msgspec.Struct, gc=False):
 
 
 class DirectStarts(ClientState):
-    """One client's sockets for this. Only for worker threads, which no signal interrupts."""
+    """One client's sockets for this. Only for tasks, and threads that no signal interrupts."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -65,7 +64,7 @@ class DirectStarts(ClientState):
             queues: QueueClientPlugin | None = self._driver.plugins.get(PLUGIN)
             if channel.closed or queues is None:
                 return None
-            start = queues.prepare_start(subscription, now())
+            start = queues.prepare_start(subscription, self._driver.now())
             if start is None or not self._send(start):
                 return None
             if channel.closed or not start.claim():
@@ -78,8 +77,8 @@ class DirectStarts(ClientState):
         socket = self._sockets.get(way)
         if socket is not None and socket.send(start.frame):
             return True
-        if now() >= self._reconnect_at:
-            self._reconnect_at = now() + RECONNECT_S
+        if (now := self._driver.now()) >= self._reconnect_at:
+            self._reconnect_at = now + RECONNECT_S
             self._close_sockets()
             self._connect(way)
         elif socket is None:

@@ -371,7 +371,7 @@ class Subscription(msgspec.Struct, eq=False):
     client: int = 0
     """The id of the core that `stream` belongs to."""
     starts_directly: bool = False
-    """Its receivers are worker threads, which may take a message from the buffer themselves."""
+    """Its receivers are workers, which may take a message from the buffer themselves."""
     until_dropped: bool = False
     """A lease's extensions also end once nothing refers to its message."""
 

@@ -1,4 +1,4 @@
-"""A fast worker thread that dies or freezes keeps only the messages that it has started."""
+"""A fast worker that dies or freezes keeps only the messages that it has started."""
 
 import contextlib
 import signal
@@ -34,6 +34,20 @@ with q.consume(handle):
     q.join()
 """
 
+ASYNC_WORKER = (
+    WORKER.partition("c = coterie")[0]
+    + """
+import asyncio
+
+async def main():
+    q = coterie.AsyncClient(keys={keys!r}).queue({name!r})
+    async with q.consume(handle):
+        await q.join()
+
+asyncio.run(main())
+"""
+)
+
 FAILURES = {
     "killed": "signal.raise_signal(signal.SIGKILL)",
     "stopped": "signal.raise_signal(signal.SIGSTOP)",
@@ -45,14 +59,14 @@ def numbered(count=JOBS):
     return [b"%d" % number for number in range(count)]
 
 
-def check_failing_workers(cluster, client, name, keys=None):
+def check_failing_workers(cluster, client, name, keys=None, program=WORKER):
     """The workers fail one after another, and then share the wait for the recall."""
     running = {}
     with contextlib.ExitStack() as stack:
         for kind, failure in FAILURES.items():
             queue = client.queue(f"{name}/{kind}", visibility=600)
             queue.put_many(numbered())
-            source = WORKER.format(name=queue.name, failure=failure, keys=keys)
+            source = program.format(name=queue.name, failure=failure, keys=keys)
             worker = user_program(cluster.endpoints, source)
             stack.callback(ended, worker)
             stack.callback(worker.kill)
@@ -139,3 +153,8 @@ def test_a_worker_takes_messages_directly_again_after_a_restart(name, monkeypatc
             cluster.kill(0)
             cluster.restart(0)
             until(takes_directly, "it has connected again")
+
+
+@pytest.mark.slow
+def test_an_async_worker_keeps_only_the_messages_that_it_has_started(cluster, watcher, name):
+    check_failing_workers(cluster, watcher, name, program=ASYNC_WORKER)
