@@ -33,6 +33,9 @@ CORKED_FRAMES = 128
 
 HANDOVER_MS = 50
 
+LOOK_S = 0.001
+"""How often a busy sender looks for a disconnect, which takes a system call."""
+
 _ZMTP_HEADER = struct.Struct(">BQ")
 _ZMTP_LONG = 2
 """The flags of a message's only part, with an 8-byte length (ZMTP 3.0)."""
@@ -59,6 +62,7 @@ class OneWaySocket:
         """A duplicate of ZeroMQ's descriptor, after the handshake."""
         self._corks = False
         self._corked = 0
+        self._look_at = 0.0
         try:
             dial(self._raw, way, secure)
         except zmq.ZMQError:
@@ -69,10 +73,11 @@ class OneWaySocket:
     def send(self, frame: bytes) -> bool:
         """Return whether the frame is on its way. If not, it may still be sent later."""
         try:
-            # Looking takes a system call, and a write fails too once the node has reset.
-            if not (self._corks and self._corked) and self._has_event():
-                self._follow_events()
-                return False  # ZeroMQ may not have written the end of its handshake yet
+            if (now := monotonic()) >= self._look_at or self._stream is None:
+                if self._has_event():
+                    self._follow_events()
+                    return False  # ZeroMQ may not have written the end of its handshake yet
+                self._look_at = now + LOOK_S
             if (stream := self._stream) is None:
                 return False
             sent = self._hand_over(stream, frame) if self._encrypts else _write(stream, frame)
@@ -82,7 +87,6 @@ class OneWaySocket:
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
         except (OSError, zmq.ZMQError) as error:
             reraise_if_from_signal(error)
-            self._corked = 0
             return False
         return sent
 
@@ -130,7 +134,7 @@ class OneWaySocket:
     def _close_stream(self) -> None:
         if self._stream is not None:
             self._stream.close()
-            self._stream, self._corked = None, 0
+            self._stream = None
 
     def close(self) -> None:
         self._close_stream()

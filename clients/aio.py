@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from ..protocols.plugin import Message
 from ..protocols.traits import Returning
@@ -20,28 +20,25 @@ from .config.key_files import KeyPath
 from .core.plugin import ClientPlugin
 from .core.topics.listeners import Listener
 from .errors import CLOSED, CoterieError
-from .queues.given_settings import passes_given_settings
+from .locks.barrier import AsyncBarrier
+from .locks.condition import AsyncCondition
+from .locks.election import AsyncElection
+from .locks.event import AsyncEvent
+from .locks.fence import AsyncClusterFence
+from .locks.inspection import LockEvent, LockInfo, LockInspector, Owner, Wait, Watcher
+from .locks.lock import AsyncLock
+from .locks.rlock import AsyncRLock
+from .locks.semaphore import AsyncSemaphore
+from .locks.transaction import AsyncTransaction, run
+from .queues.queue import AsyncQueue, passes_given_settings
+from .queues.requests import OnFull
+from .queues.views import all_queues, replicas
 from .runtime import forks
 from .runtime.channel import Channel, on_loop
 from .runtime.handle import Handle
 from .runtime.host import Host
 from .settings import Settings, settings
 from .topics import MAX_BYTES, MAX_LENGTH, AsyncSubscription, AsyncTopic
-
-# Imported on first use, so that a command that needs none of these starts sooner.
-if TYPE_CHECKING:
-    from .locks.barrier import AsyncBarrier
-    from .locks.condition import AsyncCondition
-    from .locks.election import AsyncElection
-    from .locks.event import AsyncEvent
-    from .locks.fence import AsyncClusterFence
-    from .locks.inspection import LockEvent, LockInfo, Owner, Wait
-    from .locks.lock import AsyncLock
-    from .locks.rlock import AsyncRLock
-    from .locks.semaphore import AsyncSemaphore
-    from .locks.transaction import AsyncTransaction
-    from .queues.queue import AsyncQueue
-    from .queues.requests import OnFull
 
 R = TypeVar("R", bound=Message)
 
@@ -113,15 +110,11 @@ class AsyncClient:
         lock_delay: Duration = 0.0,
     ) -> AsyncLock:
         """Return an exclusive or shared lock. See `Client.lock` for the arguments."""
-        from .locks.lock import AsyncLock
-
         return AsyncLock(self._channel, name, shared, timeout, lock_delay)
 
     def rlock(self, name: str) -> AsyncRLock:
         """Return a lock that its owning task may acquire again. Each name has one object per
         client."""
-        from .locks.rlock import AsyncRLock
-
         return AsyncRLock._named(self._channel, name)
 
     def transaction(self) -> AsyncTransaction:
@@ -129,8 +122,6 @@ class AsyncClient:
 
         It is a separate lock owner, so do not also acquire its locks through `lock`.
         """
-        from .locks.transaction import AsyncTransaction
-
         return AsyncTransaction(self._channel)
 
     async def run(self, function: Callable[[AsyncTransaction], Any], *, attempts: int = 10) -> Any:
@@ -138,21 +129,15 @@ class AsyncClient:
 
         Deadlock victims are retried as in `Client.run`.
         """
-        from .locks.transaction import AsyncTransaction, run
-
         begin = partial(AsyncTransaction, self._channel)
         return await run(begin, function, attempts, self._driver.host.random)
 
     def semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
         """Return a semaphore with `value` permits. The first use of the name stores `value`."""
-        from .locks.semaphore import AsyncSemaphore
-
         return AsyncSemaphore(self._channel, name, value, False)
 
     def bounded_semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
         """Return a semaphore that raises ValueError if released more often than acquired."""
-        from .locks.semaphore import AsyncSemaphore
-
         return AsyncSemaphore(self._channel, name, value, True)
 
     def event(self, name: str, *, durable: bool | None = None) -> AsyncEvent:
@@ -162,32 +147,22 @@ class AsyncClient:
         With `durable=True`, the cluster never forgets it. With `durable=False`, it resets once
         every session that used it has ended.
         """
-        from .locks.event import AsyncEvent
-
         return AsyncEvent(self._channel, name, durable)
 
     def barrier(self, name: str, parties: int, *, timeout: Duration | None = None) -> AsyncBarrier:
         """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
-        from .locks.barrier import AsyncBarrier
-
         return AsyncBarrier(self._channel, name, parties, timeout)
 
     def condition(self, lock: AsyncLock, name: str | None = None) -> AsyncCondition:
         """Return a condition variable on `lock`. See `Client.condition` for `name`."""
-        from .locks.condition import AsyncCondition
-
         return AsyncCondition(self._channel, lock, name)
 
     def election(self, name: str) -> AsyncElection:
         """Return a leader election."""
-        from .locks.election import AsyncElection
-
         return AsyncElection(self._channel, name)
 
     def fence(self, name: str) -> AsyncClusterFence:
         """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
-        from .locks.fence import AsyncClusterFence
-
         return AsyncClusterFence(self._channel, name)
 
     @passes_given_settings
@@ -207,23 +182,17 @@ class AsyncClient:
         codec: Codec = None,
     ) -> AsyncQueue:
         """Return a durable queue. See `Client.queue` for the settings."""
-        from .queues.queue import AsyncQueue
-
         return AsyncQueue(self._channel, name, codec=codec)
 
     @on_loop()
     async def queues(self, prefix: str = "") -> list[dict[str, Any]]:
         """Return the `stats()` of each queue whose name begins with `prefix`, sorted by name."""
-        from .queues.views import all_queues
-
         if not isinstance(prefix, str):
             raise TypeError(f"a prefix must be a string, not {prefix!r:.100}")
         return await all_queues(self._driver, prefix)
 
     @on_loop()
     async def _replicas(self) -> dict[int, list[str]]:
-        from .queues.views import replicas
-
         return await replicas(self._driver)
 
     def topic(self, name: str, *, codec: Codec = None) -> AsyncTopic:
@@ -267,8 +236,6 @@ class AsyncClient:
 
         Each entry has at most 1,000 holders and 1,000 waiters.
         """
-        from .locks.inspection import LockInspector
-
         return await LockInspector(self._channel).locks(prefix)
 
     def watch_locks(self, prefix: str = "") -> AsyncIterator[LockEvent]:
@@ -276,8 +243,6 @@ class AsyncClient:
 
         The stream starts with a "listed" event for each current holder.
         """
-        from .locks.inspection import LockInspector, Watcher
-
         return Watcher(LockInspector(self._channel), prefix)
 
     async def wait_graph(self) -> list[Wait]:
@@ -285,8 +250,6 @@ class AsyncClient:
         return (await self._graph())[0]
 
     async def _graph(self) -> tuple[list[Wait], list[Owner]]:
-        from .locks.inspection import LockInspector
-
         return await LockInspector(self._channel).graph()
 
     async def force_release(self, name: str) -> bool:
@@ -294,8 +257,6 @@ class AsyncClient:
 
         A holder may learn of this late; only a fence stops it from using the resource.
         """
-        from .locks.inspection import LockInspector
-
         return await LockInspector(self._channel).force_release(name)
 
     async def call(

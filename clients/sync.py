@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from .aio import AsyncClient
 from .arguments import Duration
@@ -15,28 +15,24 @@ from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .config.key_files import KeyPath
 from .core.plugin import ClientPlugin
-from .queues.given_settings import passes_given_settings
+from .locks.barrier import Barrier
+from .locks.condition import Condition
+from .locks.election import Election
+from .locks.event import Event
+from .locks.fence import ClusterFence
+from .locks.inspection import LockEvent
+from .locks.lock import AsyncLock, Lock
+from .locks.rlock import RLock
+from .locks.semaphore import Semaphore
+from .locks.transaction import AsyncTransaction, Transaction, run_blocking
+from .queues.queue import Queue, passes_given_settings
+from .queues.requests import OnFull
 from .runtime.channel import Channel
 from .runtime.handle import Handle
 from .runtime.interrupts import guarded
 from .runtime.sync_api import BlockingIterator, blocking
 from .settings import settings
 from .topics import MAX_BYTES, MAX_LENGTH, Subscription, Topic
-
-# Imported on first use, so that a command that needs none of these starts sooner.
-if TYPE_CHECKING:
-    from .locks.barrier import Barrier
-    from .locks.condition import Condition
-    from .locks.election import Election
-    from .locks.event import Event
-    from .locks.fence import ClusterFence
-    from .locks.inspection import LockEvent
-    from .locks.lock import Lock
-    from .locks.rlock import RLock
-    from .locks.semaphore import Semaphore
-    from .locks.transaction import Transaction
-    from .queues.queue import Queue
-    from .queues.requests import OnFull
 
 T = TypeVar("T")
 
@@ -129,14 +125,10 @@ class Client:
                 `acquire` and `upgrade`.
             lock_delay: Seconds the lock stays unavailable after its holder's session expires.
         """
-        from .locks.lock import AsyncLock, Lock
-
         return Lock(AsyncLock(self._channel, name, shared, timeout, lock_delay))
 
     def rlock(self, name: str) -> RLock:
         """Return a lock that its owner may acquire again. Each name has one object per client."""
-        from .locks.rlock import RLock
-
         return RLock._wrap(self._impl.rlock(name))
 
     def transaction(self) -> Transaction:
@@ -154,13 +146,9 @@ class Client:
         of a cycle through the transaction's locks. Raises `Deadlock` after `attempts` tries, or at
         once if the cycle passes through a lock block around this call.
         """
-        from .locks.transaction import run_blocking
-
         return run_blocking(self._transaction, time.sleep, function, attempts)
 
     def _transaction(self, first: int) -> Transaction:
-        from .locks.transaction import AsyncTransaction, Transaction
-
         return Transaction(AsyncTransaction(self._channel, first))
 
     def semaphore(self, name: str, value: int = 1) -> Semaphore:
@@ -170,14 +158,10 @@ class Client:
         can use 10,000 such names. Beyond that, the cluster forgets the settings of idle ones, or
         else raises `Busy`.
         """
-        from .locks.semaphore import Semaphore
-
         return Semaphore(self._impl.semaphore(name, value))
 
     def bounded_semaphore(self, name: str, value: int = 1) -> Semaphore:
         """Return a semaphore that raises ValueError if released more often than acquired."""
-        from .locks.semaphore import Semaphore
-
         return Semaphore(self._impl.bounded_semaphore(name, value))
 
     def event(self, name: str, *, durable: bool | None = None) -> Event:
@@ -187,14 +171,10 @@ class Client:
         With `durable=True`, the cluster never forgets it. With `durable=False`, it resets once
         every session that used it has ended.
         """
-        from .locks.event import Event
-
         return Event(self._impl.event(name, durable=durable))
 
     def barrier(self, name: str, parties: int, *, timeout: Duration | None = None) -> Barrier:
         """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
-        from .locks.barrier import Barrier
-
         return Barrier(self._impl.barrier(name, parties, timeout=timeout))
 
     def condition(self, lock: Lock, name: str | None = None) -> Condition:
@@ -203,22 +183,16 @@ class Client:
         `name` defaults to the lock's name. Give two conditions on one lock different names, or
         notifying one may wake a waiter of the other.
         """
-        from .locks.condition import Condition
-
         if not hasattr(lock, "_impl") or not hasattr(lock, "upgrade"):  # It may be wrapped.
             raise TypeError(f"{lock!r} is not a lock of a Client; pass client.lock(name)")
         return Condition(self._impl.condition(lock._impl, name))
 
     def election(self, name: str) -> Election:
         """Return a leader election."""
-        from .locks.election import Election
-
         return Election(self._channel, self._impl.election(name))
 
     def fence(self, name: str) -> ClusterFence:
         """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
-        from .locks.fence import ClusterFence
-
         return ClusterFence(self._impl.fence(name))
 
     def cache(
@@ -308,8 +282,6 @@ class Client:
                 passed that setting.
             codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.
         """
-        from .queues.queue import Queue
-
         return Queue(self._channel, name, codec=codec)
 
     def topic(self, name: str, *, codec: Codec = None) -> Topic:

@@ -21,7 +21,7 @@ from collections.abc import (
     ValuesView,
 )
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.mesi import messages as mesi
@@ -59,6 +59,7 @@ from .bulk_reads import BulkRead
 from .bulk_writes import FEW_KEYS, Many, split
 from .counts import Count, CountSender, plain_count, recent_count
 from .heads import heads_of_caller
+from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .records import cache_encoder
 from .requests import (
     AT_ONCE,
@@ -78,10 +79,6 @@ from .requests import (
 from .settings import DECLARED_MAX, RequestedSettings, declare, delete_settings, wanted
 from .stats import cluster_stats, line_states
 from .write_backs import WriteBacks
-
-# Imported on first use, because it needs the locks.
-if TYPE_CHECKING:
-    from .memoize import Decorator
 
 T = TypeVar("T")
 ABSENT = object()
@@ -475,8 +472,6 @@ class AsyncCache(Named):
 
         Await the decorated function and its `invalidate`. Otherwise it works like `Cache.memoize`.
         """
-        from .memoize import AsyncMemoizer, decorator
-
         return decorator(AsyncMemoizer, self, ttl, key)
 
     def __aiter__(self) -> AsyncIterator[str]:
@@ -933,8 +928,6 @@ class Cache(Named, MutableMapping[str, Any]):
                 including any mutable object that the function captured. Without it, the
                 arguments identify the call, and such a function raises TypeError.
         """
-        from .memoize import Memoizer, decorator
-
         return decorator(Memoizer, self._impl, ttl, key)
 
     def __repr__(self) -> str:

@@ -19,6 +19,7 @@ from .common import (
     escaped,
     json_option,
     note,
+    opened_cache,
     read_argument,
     table,
 )
@@ -88,9 +89,9 @@ def ls(as_json: bool) -> None:
 @json_option("Print one JSON string per line.")
 def keys(name: str, prefix: str, as_json: bool) -> None:
     """Print the keys of the cache NAME that start with PREFIX, one per line and in no order."""
-    with connected() as client:
+    with opened_cache(name) as found:
         is_empty = True
-        for key in client.cache(name).keys(prefix):
+        for key in found.keys(prefix):
             is_empty = False
             if as_json:
                 echo_json(key)
@@ -107,8 +108,8 @@ def keys(name: str, prefix: str, as_json: bool) -> None:
 @click.argument("name")
 def clear(name: str) -> None:
     """Delete all keys of the cache NAME and print their count. Its settings stay."""
-    with connected() as client:
-        count = client.cache(name).clear()
+    with opened_cache(name) as found:
+        count = found.clear()
     click.echo(count)
     if not count:
         _note_empty(name)
@@ -123,8 +124,8 @@ def delete_settings(name: str) -> None:
     First stop the programs that use the cache, because a running client does not store its settings
     again.
     """
-    with connected() as client:
-        if not client.cache(name).delete_settings():
+    with opened_cache(name) as found:
+        if not found.delete_settings():
             raise Failed(f"the cache {name!r} has no settings; 'coterie cache ls' lists the caches")
 
 
@@ -140,9 +141,9 @@ def _note_empty(name: str) -> None:
 @json_option("Print the value, version and state as JSON.")
 def get(name: str, key: str, as_json: bool) -> None:
     """Print the value of KEY in the cache NAME. Exits 1 if it is absent."""
-    with connected() as client:
+    with opened_cache(name) as found:
         try:
-            entry = client.cache(name).get_with_meta(key)
+            entry = found.get_with_meta(key)
         except KeyError:
             raise Missing(f"no {key!r} in {name!r}") from None
         if as_json:
@@ -167,8 +168,7 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
     With --if-version and no --ttl, the key keeps its expiry.
     """
     data = read_argument(value)
-    with connected() as client:
-        found = client.cache(name)
+    with opened_cache(name) as found:
         if if_version is None:
             click.echo(found.set(key, data, ttl=ttl))
             return
@@ -184,8 +184,8 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
 @click.argument("cache_keys", metavar="KEYS...", nargs=-1, required=True)
 def delete(name: str, cache_keys: tuple[str, ...]) -> None:
     """Delete KEYS and print how many existed. Exits 1 if none did."""
-    with connected() as client:
-        count = client.cache(name).delete_many(cache_keys)
+    with opened_cache(name) as found:
+        count = found.delete_many(cache_keys)
     click.echo(count)
     if not count:
         raise Missing(f"none of these keys is in {name!r}")
@@ -201,8 +201,8 @@ def stats(name: str, as_json: bool) -> None:
     HIT RATE is the share of the reads that found a value. FETCHES are the reads that the node
     could not serve from its own memory.
     """
-    with connected() as client:
-        shown = client.cache(name).stats()
+    with opened_cache(name) as found:
+        shown = found.stats()
     if not shown["keys"]:
         _note_empty(name)
     if as_json:
@@ -252,8 +252,8 @@ def trace(name: str, key: str, seconds: float, as_json: bool) -> None:
     evicted its copy. The home reports at most 100 holders.
     """
     began = time.monotonic()
-    with connected() as client:
-        tracer = Tracer(client.cache(name), key, as_json)
+    with opened_cache(name) as found:
+        tracer = Tracer(found, key, as_json)
         while not seconds or time.monotonic() < began + seconds:
             tracer.poll(time.monotonic() - began)
             time.sleep(TRACE_S)

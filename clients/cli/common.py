@@ -8,7 +8,7 @@ import os
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
@@ -21,10 +21,11 @@ from ..terminal import escaped as escaped
 from .values import Seconds
 
 if TYPE_CHECKING:
+    from ..cache.cache import Cache
     from ..sync import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
-TIMEOUT_S = 5.0
+TIMEOUT_S, SESSION_TTL_S = 5.0, 10.0
 INPUT_BYTES_MAX = 1 << 20
 """The limit of both message bodies and cache values."""
 
@@ -154,22 +155,41 @@ def connected(timeout: float = TIMEOUT_S) -> Iterator[Client]:
     """Yield a client for --endpoints and map its errors to exit codes."""
     from ..sync import Client
 
+    with _exit_codes(), Client(_endpoints(), timeout=timeout) as client:
+        yield client
+
+
+@contextmanager
+def opened_cache(name: str) -> Iterator[Cache]:
+    """As `connected`, for one cache. Importing `Client` would load the locks and the queues too."""
+    from ..cache.cache import AsyncCache, Cache
+    from ..runtime.handle import Handle
+    from ..settings import settings
+
+    with _exit_codes():
+        handle = Handle(settings(_endpoints(), None, SESSION_TTL_S, TIMEOUT_S, None), blocking=True)
+        assert handle.thread is not None
+        with closing(handle.thread):
+            yield Cache(handle, AsyncCache(handle, name, 0, "linearizable", None))
+
+
+def _endpoints() -> Any:
+    return click.get_current_context().meta.get("endpoints")
+
+
+@contextmanager
+def _exit_codes() -> Iterator[None]:
     try:
-        client = Client(click.get_current_context().meta.get("endpoints"), timeout=timeout)
-    except ValueError as error:
-        raise WrongUsage(str(error)) from error
-    with client:
-        try:
-            yield client
-        except Unavailable as error:
-            raise NoQuorum(str(error)) from error
-        except PermissionDenied as error:
-            raise Denied(str(error)) from error
-        except LockLost as error:
-            raise Lost(str(error)) from error
-        except (CoterieError, ValueError, OverflowError) as error:
-            kind = WrongUsage if isinstance(error, (ValueError, OverflowError)) else Failed
-            raise kind(str(error)) from error
+        yield
+    except Unavailable as error:
+        raise NoQuorum(str(error)) from error
+    except PermissionDenied as error:
+        raise Denied(str(error)) from error
+    except LockLost as error:
+        raise Lost(str(error)) from error
+    except (CoterieError, ValueError, OverflowError) as error:
+        kind = WrongUsage if isinstance(error, (ValueError, OverflowError)) else Failed
+        raise kind(str(error)) from error
 
 
 def json_option(text: str) -> Callable[[F], F]:

@@ -6,7 +6,9 @@ checked first. No error quotes a value, because it may be a secret.
 
 from __future__ import annotations
 
+import difflib
 import re
+import tomllib
 from collections.abc import Collection
 from typing import Any
 
@@ -26,8 +28,6 @@ _STRING_OR_COMMENT = re.compile(
 def parse(text: str, known: Collection[str]) -> dict[str, Any]:
     """Raises ValueError, whose text continues a sentence that begins with the file's name. It
     names the key of an invalid line if that is in `known`."""
-    import tomllib  # Most commands read no such file.
-
     _check_limits(text)
     try:
         return tomllib.loads(text)
@@ -42,8 +42,6 @@ def normalize_key(key: str) -> str:
 
 def closest_key(key: str, known: Collection[str], cutoff: float = 0.6) -> str | None:
     """The known key that `key` probably misspells."""
-    import difflib
-
     return next(iter(difflib.get_close_matches(key[:64], known, 1, cutoff)), None)
 
 

@@ -1,7 +1,7 @@
 """Acks that the program does not wait for.
 
 Each is an ordinary persistent settlement. The window here bounds how many finished messages a crash
-can redeliver: beyond it, a caller waits for the earlier acks.
+can redeliver: beyond it, a caller waits until there is room, or for its own ack.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import deque
 from typing import Any
 
 from ...protocols.queue.messages import Settlement
-from ..core.queues.records import Lease
+from ..core.queues.records import Lease, QueueState
 from ..errors import CoterieError, unexpected
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
@@ -93,12 +93,12 @@ class UnconfirmedAcks(ClientState):
             with contextlib.suppress(RuntimeError):  # no thread can start at exit
                 self._driver.run_callbacks([self.report_failures])
 
-    async def wait_for_room(self, channel: Channel) -> None:
-        """Wait for the oldest acks until the window is not full, and report those that failed."""
+    async def wait_for_room(self, channel: Channel, queue: QueueState) -> None:
+        """Wait for a queue's oldest acks until the window is not full, and report those that
+        failed. Another queue's acks may wait for a partition that is down."""
         for ack in self.pending.copy():
-            if not self.is_full():
-                break
-            await ack.wait(channel)
+            if ack.lease.queue is queue and self.is_full():
+                await ack.wait(channel)
         self.report_failures()
 
     async def wait(self, channel: Channel, queue: str) -> None:

@@ -263,7 +263,7 @@ class BaseMessage:
         if not can_spare:
             await ack.wait(channel)
         if is_awaited or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
-            await acks.wait_for_room(channel)
+            await acks.wait_for_room(channel, self._lease.queue)
 
     def _send_ack(
         self, acks: UnconfirmedAcks, join: Callable[[PendingAck], None], ack: PendingAck

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import tzinfo
-from functools import partial
-from typing import Any, Unpack, cast
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
@@ -67,6 +67,7 @@ from ..core.queues.declarations import Defaults, PassedSettings, declare_operati
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import (
     DEFAULT_SETTINGS,
+    FIELDS,
     PLUGIN,
     FullSettings,
     JoinRequest,
@@ -91,6 +92,7 @@ from .requests import (
     check_key,
     check_one_body,
     field_of,
+    library_declaration,
     make_receiver,
     make_row,
     make_rows,
@@ -109,6 +111,28 @@ NOT_A_CAUSE = (
     "'other' only counts the rarer causes. They get their own counts once the commoner ones are "
     "gone; or choose dead letters by their `failure`, and pass their ids"
 )
+
+
+P = ParamSpec("P")
+Q = TypeVar("Q", "Queue", "AsyncQueue")
+
+
+def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
+    """Give the queue the settings that its caller named. Their values cannot tell which those are:
+    `visibility=30` must take effect, and the same value as a default must not."""
+
+    @wraps(open_queue)
+    def opened(*args: P.args, **kwargs: P.kwargs) -> Q:
+        queue = open_queue(*args, **kwargs)
+        given = {name: value for name, value in kwargs.items() if name in FIELDS}
+        defaults: Any = kwargs.get("defaults")
+        if defaults is not None:
+            queue._use_settings(library_declaration(given, defaults))
+        elif given:
+            queue._use_settings(Declaration(settings_of(given)))
+        return queue
+
+    return opened
 
 
 def _parse_id(text: str | int) -> int:

@@ -65,14 +65,6 @@ def settings_of(keywords: Mapping[str, Any]) -> SomeSettings:
     return SomeSettings(**{field_of(name): _setting(name, keywords[name]) for name in keywords})
 
 
-def declaration_of(keywords: Mapping[str, Any]) -> Declaration | None:
-    """Return what the keywords of a call of `Client.queue` declare, if anything."""
-    given = {name: value for name, value in keywords.items() if name in FIELDS}
-    if (defaults := keywords.get("defaults")) is not None:
-        return library_declaration(given, defaults)
-    return Declaration(settings_of(given)) if given else None
-
-
 def library_declaration(
     passed: Mapping[str, Any],
     defaults: Mapping[str, Any],

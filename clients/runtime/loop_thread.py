@@ -199,15 +199,17 @@ class LoopThread:
         if self._loop is not None:
             self._post(self.driver.submit_quietly, call)
 
-    def send(self) -> None:
-        """Wait until all earlier calls have left, but not for their responses.
+    def send(self, *parts: Part) -> None:
+        """Add parts, and wait until they and all earlier calls have left, but not for responses.
         What several threads send in one turn shares a frame. A no-op after close."""
         forks.check()
         sent = Waiter()
-        self._post(self._send, sent)
+        self._post(self._send, sent, *parts)
         sent.wait()
 
-    def _send(self, sent: Waiter) -> None:
+    def _send(self, sent: Waiter, *parts: Part) -> None:
+        for part in parts:
+            self._join(part)
         asyncio.get_running_loop().call_soon(sent.set_result, None)  # after the turn's flush
 
     def cancel(self, call: Call) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 import subprocess
 import sys
 
@@ -96,3 +97,16 @@ def test_help_lists_each_command_once_under_its_heading(capsys: pytest.CaptureFi
         lines = text.partition(f"{title}:\n")[2].partition("\n\n")[0].splitlines()
         listed += [line.split()[0] for line in lines]
     assert listed == list(COMMANDS)
+
+
+def test_a_cache_command_loads_neither_the_queues_nor_the_whole_client():
+    script = (
+        "import sys\n"
+        "from coterie.__main__ import main\n"
+        "try: main(['cache', 'get', '', 'key'])\n"
+        "except SystemExit as e: assert e.code == 64\n"
+        "print(*sys.modules)"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).split()
+    assert "coterie.clients.cache.cache" in loaded
+    assert not [name for name in loaded if re.match(r"coterie.*\.(queues|sync)\b", name)]

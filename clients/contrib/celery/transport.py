@@ -521,9 +521,9 @@ class Channel(virtual.Channel):
         self._settlements.wait()
 
     def _ack(self, held: Held, now: bool = False) -> None:
-        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN)
+        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN, sends=not now)
         if now:
-            self._settlements.flush(self._cluster.client._thread)
+            self._settlements.flush(self._cluster.client._thread, request)
         if held.large_key:
             self._settlements.wait()
             if request.is_done and request.result is None:  # or else it may be redelivered

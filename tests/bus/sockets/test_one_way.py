@@ -85,3 +85,12 @@ def test_a_reused_descriptor_is_neither_written_to_nor_kept(monkeypatch):
     with open(reading, "rb") as pipe:
         assert select.select([pipe], [], [], 0)[0], "a duplicate is still open"
         assert pipe.read() == b""
+
+
+def test_a_sender_that_was_idle_notices_a_disconnect():
+    with connected() as (sender, router):
+        until(lambda: sender.send(b"first"), "it has connected")
+        assert router.recv_multipart()[1] == b"first"
+        router.close()
+        until(sender._has_event, "ZeroMQ has noticed")
+        assert not sender.send(b"next")

@@ -8,7 +8,7 @@ import pytest
 import coterie
 from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.clients.queues import acks
-from coterie.protocols.queue.messages import ACK, Settle
+from coterie.protocols.queue.messages import ACK, Settle, Settlement
 
 from support.clusters import new_cluster
 from support.processes import until
@@ -178,3 +178,19 @@ def test_an_async_clients_acks_of_many_turns_share_requests(single, name, monkey
     asyncio.run(main())
     assert sum(batches) == 200
     assert len(batches) < 50
+
+
+def test_a_late_ack_of_another_queue_holds_no_worker_up(client, name):
+    queue, other = client.queue(name), client.queue(f"{name}/other")
+    queue.put(b""), other.put(b"")
+    window, lease = client._channel.driver.state(acks.UnconfirmedAcks), other.get()._lease
+    late = acks.PendingAck(window, lease, Settlement(0, 0, ACK))
+    late.sent_at -= 2 * acks.UNCONFIRMED_S
+    window.pending.append(late)
+    acking = threading.Thread(target=queue.get().ack, kwargs={"wait": False})
+    acking.start()
+    try:
+        until(lambda: not acking.is_alive(), "the ack returns")
+        assert queue.stats()["acked"] == 1
+    finally:
+        late.set_result(None)

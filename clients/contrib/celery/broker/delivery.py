@@ -58,14 +58,18 @@ class Settlements:
         self._is_held = False
         self._send()
 
-    def add(self, message: Message, verb: int, reason: str = "") -> BackgroundSettlement:
+    def add(
+        self, message: Message, verb: int, reason: str = "", *, sends: bool = True
+    ) -> BackgroundSettlement:
+        """Without `sends`, the caller must pass the result to `flush`."""
         channel = message._channel
         channel.attach()
         request = BackgroundSettlement(message._lease, message._row(verb, 0, reason))
         message._mark_settled()
         with self._lock:
             self._pending.append((message, request))
-            self._unsent.append((channel, request))
+            if sends:
+                self._unsent.append((channel, request))
             if not self._is_held:
                 self._send()
         self._collect()
@@ -77,11 +81,11 @@ class Settlements:
         for message in messages:
             self.add(message, RELEASE)
 
-    def flush(self, thread: LoopThread) -> None:
-        """Wait until all have left this process, but not for the responses."""
+    def flush(self, thread: LoopThread, *requests: BackgroundSettlement) -> None:
+        """Wait until these and all others have left this process, but not for the responses."""
         with self._lock:
             self._send()
-        thread.send()
+        thread.send(*requests)
 
     def wait(self) -> None:
         """Wait until all are stored, for at most one timeout, and not during an outage."""

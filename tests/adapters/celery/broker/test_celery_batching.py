@@ -47,7 +47,7 @@ def test_early_acks_of_one_turn_leave_together_before_their_threads_go_on(cluste
     url, held, batches = cluster.endpoints[0].replace("tcp", "coterie"), [], []
 
     def send(self, queue, automatic, requests, now, original=Settlements._send):
-        batches.append(len(requests))
+        batches.append(sum(len(request.rows) for request in requests))
         original(self, queue, automatic, requests, now)
 
     def ack(message):
