@@ -9,7 +9,7 @@ from contextlib import suppress
 from importlib.metadata import entry_points
 from typing import Any
 
-from ..clients.queues.calendar import next_match
+from ..clients.queues import calendar
 from ..protocols.allowances import Allowances
 from ..protocols.discovery import discover
 from ..protocols.mesi.messages import EXTERNAL
@@ -49,7 +49,7 @@ def installed(
             allowances=allowances,
         )
     for queue in (plugin for plugin in ours if isinstance(plugin, QueuePlugin)):
-        queue.calendar = next_match
+        queue.calendar = calendar
     theirs: list[Any] = discover(entry_points(group="coterie.protocols"))
     for plugin in theirs:
         guard_declarations(getattr(plugin, "name", ""), getattr(plugin, "messages", ()))

@@ -571,6 +571,7 @@ class AsyncQueue(Named):
             name: Identifies the schedule within the queue, which may have 10,000.
             body: As for `put`, but at most 64 KiB when encoded.
             cron: When it runs, such as "30 2 * * *". A sixth field, in front, gives the seconds.
+                The usual forms of crontab, Kubernetes, Sidekiq and Quartz work too.
             every: Seconds between its runs, in place of `cron`. The first is that far from now.
             timezone: The time zone of `cron`, such as "Europe/Berlin". The default is UTC.
         """
@@ -579,7 +580,11 @@ class AsyncQueue(Named):
         row = make_row(body, 0.0, ttl, priority, None, group, headers, self._wall)
         declared = schedule_row(name, row, cron, every, timezone)
         await self._declare(again=True)
-        stored: Scheduled = await self._request(PutSchedule(self.name, declared), Scheduled)
+        put = Call(PLUGIN, PutSchedule(self.name, declared), key=self.name)
+        result = await self._channel.request(put)
+        if type(result) is Failure and result.code is Code.NO_ROOM:  # A retry would not help.
+            raise Full(result.text)
+        stored = expect(result, Scheduled)
         return describe_schedule(replace(declared, next_us=stored.next_us), self._loads)
 
     async def schedules(self) -> list[Schedule]:

@@ -111,6 +111,8 @@ def _rate(value: Any) -> str:
         return ""
     if not isinstance(value, str):
         raise TypeError(f"max_rate must be a string such as '20/s', or None; not {value!r:.100}")
+    if value.rstrip().endswith("M"):
+        raise ValueError(f"the 'M' of {value!r:.100} could be minutes or months; use 'm' or 'd'")
     rate = _UNIT.sub(lambda unit: unit[0][0], value.replace(" ", "").lower())
     if not is_valid_rate(rate):
         raise ValueError(

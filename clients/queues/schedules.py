@@ -58,20 +58,18 @@ def schedule_row(
         return ScheduleRow(name, row, every_us=every_us)
     if not isinstance(cron, str):
         raise TypeError(f"cron must be a string such as '30 2 * * *', not {cron!r:.100}")
-    from .calendar import next_match  # It would slow the start of every client.
+    from . import cron_text  # It would slow the start of every client.
 
-    schedule = ScheduleRow(name, row, " ".join(cron.split()), _zone_name(timezone))
-    next_match(schedule.cron, schedule.timezone, 0)
-    return schedule
+    return ScheduleRow(name, row, *cron_text.read(cron, zone_name(timezone)))
 
 
-def _zone_name(timezone: str | tzinfo | None) -> str:
-    if timezone is None or timezone is UTC:
+def zone_name(timezone: str | tzinfo | None) -> str | None:
+    if timezone is UTC:
         return "UTC"
     name = timezone.key if isinstance(timezone, ZoneInfo) else timezone
-    if not isinstance(name, str):
+    if not (isinstance(name, str) or timezone is None):
         raise TypeError(f"timezone must be a name or a ZoneInfo, not {timezone!r:.100}")
-    return name
+    return name if isinstance(name, str) else None
 
 
 def describe_schedule(stored: ScheduleRow, loads: Loads | None) -> Schedule:

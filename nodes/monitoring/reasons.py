@@ -329,6 +329,13 @@ def stores_differ(parties: list[tuple[list[str], str]]) -> Reason:
     return Reason(Cause.STORE, message, step)
 
 
+def zone_data_differs(parties: list[tuple[list[str], str]]) -> Reason:
+    """Each party is some nodes, and the version of their time zone data."""
+    listed = "; ".join(f"{', '.join(nodes)}: {version}" for nodes, version in parties)
+    message = f"the nodes have different time zone data ({listed}), so a schedule's hour can vary"
+    return Reason(Cause.SETTINGS, message, "run 'pip install -U tzdata' on each node")
+
+
 def near_limit(nodes: list[str], use: Use) -> Reason:
     is_for_queues = use.limit in (QUEUE_MEMORY.name, QUEUE_DISK.name)
     limit = f"limit of {use.most}"

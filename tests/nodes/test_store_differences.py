@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.nodes.admin.diagnosis.processes import store_differences
+from coterie.nodes.admin.diagnosis.processes import store_differences, zone_data_differences
 from coterie.nodes.admin.report import decode
 from coterie.nodes.stores.urls import database
 
@@ -36,3 +36,16 @@ def test_stores_are_compared_by_server_or_else_by_url(a, b, differ):
 )
 def test_each_form_of_url_gives_its_database(url, number):
     assert database(url) == number
+
+
+def test_different_time_zone_data_is_reported():
+    def warnings(*versions):
+        reports = {
+            f"node{number}": msgspec.convert({"process": {"time_zone_data": version}}, Report)
+            for number, version in enumerate(versions, 1)
+        }
+        return [reason.message for reason in zone_data_differences(reports)]
+
+    assert warnings("2026a", "2026a", "") == []
+    [message] = warnings("2026a", "2026f", "2026a")
+    assert "node1, node3: 2026a; node2: 2026f" in message

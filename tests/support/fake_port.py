@@ -32,6 +32,9 @@ class FakePort:
     def wall_times_us(self, group: int) -> tuple[int, int]:
         return self.real_time_us(group), self.real_time_us(group)
 
+    def marked_wall_times_us(self, group: int, lag_max_us: int) -> tuple[int, int] | None:
+        return self.wall_times_us(group) if self.real_time_known(group) else None
+
     def memory_shortage(self, group: int) -> Shortage | None:
         return None
 

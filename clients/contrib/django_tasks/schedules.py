@@ -9,16 +9,15 @@ last has stopped, the key expires, and the others declare their version or delet
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from datetime import datetime
 from typing import Any, NamedTuple
-from zoneinfo import ZoneInfo
 
-from cronsim import CronSim
 from django.conf import settings  # type: ignore[import-untyped]
 from django.utils.module_loading import import_string  # type: ignore[import-untyped]
 
 from ...cache.keys import key
+from ...queues import cron_text
 from ...queues.message import Message
+from ...queues.schedules import zone_name
 from ...queues.views import PeekedMessage
 from .._shared.site import Site
 from .._shared.workers.jobs import describe
@@ -46,8 +45,9 @@ class Periodic(NamedTuple):
             raise ValueError("it needs 'task', and either 'cron' or 'every'")
         times = {name: entry[name] for name in TIMES if name in entry}
         if "cron" in entry:
-            zone = ZoneInfo(str(times.setdefault("timezone", settings.TIME_ZONE)))
-            next(CronSim(entry["cron"], datetime.now(zone)))
+            given = zone_name(entry.get("timezone"))
+            _, zone = cron_text.read(entry["cron"], given, settings.TIME_ZONE)
+            times.setdefault("timezone", zone)
         elif "timezone" in entry:
             raise ValueError("an interval has no time zone; remove it, or use 'cron'")
         options = {name: entry[name] for name in OPTIONS if name in entry}

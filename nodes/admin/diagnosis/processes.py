@@ -16,6 +16,7 @@ from ...monitoring.reasons import (
     slow_disk,
     store_problem,
     stores_differ,
+    zone_data_differs,
 )
 from ..report import Report
 from .survey import Survey
@@ -105,3 +106,12 @@ def store_differences(reports: Mapping[str, Report]) -> list[Reason]:
         nodes.setdefault(frozenset(place), []).append(name)
     parties = [(names, stores[names[0]].url) for names in nodes.values()]
     return [stores_differ(parties)] if len(parties) > 1 else []
+
+
+def zone_data_differences(reports: Mapping[str, Report]) -> list[Reason]:
+    nodes: dict[str, list[str]] = {}
+    for name, report in reports.items():
+        if version := report.process.time_zone_data:
+            nodes.setdefault(version, []).append(name)
+    parties = [(names, version) for version, names in nodes.items()]
+    return [zone_data_differs(parties)] if len(parties) > 1 else []

@@ -40,11 +40,11 @@ ERRORS = (404, 408, 409, 413, 415)
 
 
 class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
-    """It has either `cron`, in `timezone` (by default UTC), or the seconds `every`. The other
-    fields describe each run's message, which has either `body` or `body_base64`."""
+    """It has either `cron`, in `timezone` (by default UTC), or `every`, in seconds or as in "15m".
+    The other fields describe each run's message, which has either `body` or `body_base64`."""
 
     cron: Label | None = None
-    every: Annotated[float, msgspec.Meta(ge=EVERY_MIN_US / 1e6, le=DAYS_S)] | None = None
+    every: Annotated[float, msgspec.Meta(ge=EVERY_MIN_US / 1e6, le=DAYS_S)] | Label | None = None
     timezone: Label | None = None
     body: str | None = None
     body_base64: bytes | None = None

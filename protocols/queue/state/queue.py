@@ -987,6 +987,7 @@ class Queue:
             group_concurrency=store.group_concurrency,
             max_rate=self.max_rate,
             schedules=len(self.schedule_names),
+            schedule_failure=self.schedules.first_failure() if self.schedules else "",
         )
 
     def check(self) -> None:

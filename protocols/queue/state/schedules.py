@@ -1,7 +1,7 @@
 """The schedules of one queue, which put a message at each of their times.
 
-A schedule stores only the wall time of its next run. Nodes may have different time zone data, so
-the leader computes each such time (`delivery/schedule_runs.py`), and the log carries it.
+A schedule stores only its next run. Nodes may have different time zone data, so the leader computes
+each such time (`delivery/schedule_runs.py`), and the log carries it.
 """
 
 from __future__ import annotations
@@ -28,15 +28,19 @@ _TOO_MANY = Failure(Code.NO_ROOM, f"the queue has {SCHEDULES_MAX} schedules; uns
 
 
 class Schedules:
-    """`by_name` is replicated state, including its order."""
+    """`by_name`, including its order, `local_times` and `failures` are replicated state."""
 
-    __slots__ = ("_usage", "by_name")
+    __slots__ = ("_usage", "by_name", "failures", "local_times")
 
     def __init__(self, usage: Usage) -> None:
         self.by_name: dict[str, ScheduleRow] = {}
+        self.local_times: dict[str, int] = {}
+        """The local time of the next run, for the jobs with a fixed time."""
+        self.failures: dict[str, str] = {}
+        """Why a leader found no next run."""
         self._usage = usage
 
-    def declare(self, new: ScheduleRow, number: int) -> ScheduleRow | Failure:
+    def declare(self, new: ScheduleRow, local_s: int, number: int) -> ScheduleRow | Failure:
         """Store a schedule in the operation `number`. With its old times, it keeps its next run."""
         old = self.by_name.get(new.name)
         if old is None and len(self.by_name) >= SCHEDULES_MAX:
@@ -45,6 +49,7 @@ class Schedules:
             new = replace(old, row=new.row)
         else:
             new = replace(new, revision=number, last_id=old.last_id if old else 0)
+            self.set_plan(new.name, local_s, "")
         self.store(new)
         return new
 
@@ -53,10 +58,22 @@ class Schedules:
         self._usage.add_fixed(memory_of(schedule) - (memory_of(old) if old else 0))
         self.by_name[schedule.name] = schedule
 
+    def set_plan(self, name: str, local_s: int, failure: str) -> None:
+        self.local_times.pop(name, None)
+        self.failures.pop(name, None)
+        if local_s:
+            self.local_times[name] = local_s
+        if failure:
+            self.failures[name] = failure
+
+    def first_failure(self) -> str:
+        return self.failures[min(self.failures)] if self.failures else ""
+
     def remove(self, name: str) -> bool:
         """Return whether there was such a schedule."""
         if (old := self.by_name.pop(name, None)) is not None:
             self._usage.add_fixed(-memory_of(old))
+            self.set_plan(name, 0, "")
         return old is not None
 
     def advance(self, run: RunSchedule, message: int) -> Row | None:
@@ -66,6 +83,7 @@ class Schedules:
             return None
         last_id = message if run.puts else old.last_id
         self.by_name[run.name] = replace(old, next_us=run.next_us, last_id=last_id)
+        self.set_plan(run.name, run.local_s, run.failure)
         headers = (*old.row.headers, (SCHEDULE_HEADER, run.name))
         return replace(old.row, headers=headers, wall_us=run.due_us) if run.puts else None
 

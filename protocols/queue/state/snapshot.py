@@ -154,6 +154,14 @@ class SchedulePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1
     schedule: ScheduleRow
 
 
+class PlanPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
+    """Only for a schedule that has either."""
+
+    name: str
+    local_s: int
+    failure: str
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -173,6 +181,7 @@ Part: TypeAlias = (
     | TurnsPart
     | PacePart
     | SchedulePart
+    | PlanPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -195,6 +204,8 @@ class Copy(msgspec.Struct, gc=False):
     turns: Iterable[tuple[str, int]]
     pace: PacePart | None
     schedules: Iterable[ScheduleRow]
+    local_times: dict[str, int]
+    schedule_failures: dict[str, str]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -235,6 +246,8 @@ def _copy(queue: Queue) -> Copy:
         turns=store.groups.capture_turns(),
         pace=PacePart(queue.pace.next_ns) if queue.pace else None,
         schedules=list(queue.schedules.by_name.values()) if queue.schedules else (),
+        local_times=queue.schedules.local_times.copy() if queue.schedules else {},
+        schedule_failures=queue.schedules.failures.copy() if queue.schedules else {},
     )
 
 
@@ -300,6 +313,12 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             chunks.add(copy.pace)
         for schedule in copy.schedules:
             yield from chunks.add_whole(SchedulePart(schedule), size(schedule.row))
+            name = schedule.name
+            plan = PlanPart(
+                name, copy.local_times.get(name, 0), copy.schedule_failures.get(name, "")
+            )
+            if plan.local_s or plan.failure:
+                yield from chunks.add_whole(plan, len(plan.failure))
         for level, sealed, taken, batches in copy.fresh:
             yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
@@ -496,6 +515,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         queue.pace.next_ns = part.next_ns
     elif type(part) is SchedulePart:
         queue.own_schedules().store(part.schedule)
+    elif type(part) is PlanPart:
+        queue.own_schedules().set_plan(part.name, part.local_s, part.failure)
     else:
         assert type(part) is DedupPart
         for entry in part.records:

@@ -404,7 +404,7 @@ class QueueTable(StateMachine):
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        stored = queue.own_schedules().declare(operation.schedule, moment.number)
+        stored = queue.own_schedules().declare(operation.schedule, operation.local_s, moment.number)
         if isinstance(stored, Failure):
             return stored
         self._on_schedule_changed(queue, stored.name)

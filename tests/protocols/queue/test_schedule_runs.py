@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.clients.queues.calendar import next_match
+from coterie.clients.queues import calendar
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure, Shortage
 from coterie.protocols.queue.delivery.schedule_runs import RUNS_MAX, SLEEP_MAX_S
@@ -42,7 +42,7 @@ class Leader(Harness):
         self.errors_s = (0, 0)
         self._epoch_us = MIDNIGHT_US - self.group.time_us
         self.port.wall_times_us = self._wall_times_us
-        self.plugin.calendar = next_match
+        self.plugin.calendar = calendar
         self.elect()
         self.request(Declare("q", QueueSettings()))
 
@@ -190,14 +190,12 @@ def test_an_invalid_cron_expression_is_refused(env):
 
 
 def test_a_leader_without_the_time_zone_serves_the_other_schedules(env):
-    def lacks_zones(cron, timezone, after_us):
-        raise ValueError("no time zone")
-
+    env.port.warn = lambda event, reason: None
     env.schedule("cron", cron="* * * * *")
     env.schedule("interval", every_s=61)
-    env.plugin.calendar = lacks_zones
-    env.elect()
-    assert env.work_after(61) == [61]
+    with_zone_data(env, None)
+    assert env.work_after(61) == [60, 61]
+    assert env.work_after(61) == [122]
 
 
 # Clocks
@@ -249,7 +247,92 @@ def test_a_small_step_back_repeats_no_run(env):
     assert env.work_after(10) == [30]
 
 
+def test_runs_go_on_while_the_log_lacks_a_short_stall(env):
+    env.schedule(every_s=10)
+    env.port.real_time_known = lambda group: False
+    env.port.marked_wall_times_us = lambda group, lag_max_us: env.port.wall_times_us(group)
+    env.pass_time(10)
+    env.turn()
+    assert env.kinds() == ["RunSchedule"]
+
+
+# Time zone data
+
+
+class ZoneData:
+    """A calendar whose only zone is so many hours ahead of UTC."""
+
+    def __init__(self, hours):
+        self.name = "Nowhere" if hours is None else f"Etc/GMT{-hours:+}"
+
+    def next_match(self, cron, timezone, after_us):
+        return calendar.next_match(cron, self.name, after_us)
+
+    def local_time(self, cron, timezone, at_us):
+        return calendar.local_time(cron, self.name, at_us)
+
+    def time_of(self, timezone, local_s):
+        return calendar.time_of(self.name, local_s)
+
+    def version(self):
+        return self.name
+
+
+def with_zone_data(env, hours):
+    """Return the data, which the leader uses from now on."""
+    data = env.plugin.calendar = ZoneData(hours)
+    env.elect()
+    return data
+
+
+@pytest.mark.parametrize("hours", [-1, 1])
+@pytest.mark.parametrize("elects", [False, True])
+def test_other_zone_data_neither_skips_nor_doubles_a_run(env, hours, elects):
+    data = with_zone_data(env, 0)
+    env.schedule(cron="0 9,10 * * *")
+    env.wait(HOUR_S)
+    if elects:
+        with_zone_data(env, hours)
+    else:
+        data.name = ZoneData(hours).name
+    served = [at_s for _ in range(12) for at_s in env.work_after(HOUR_S)]
+    assert served == [(9 - hours) * HOUR_S, (10 - hours) * HOUR_S]
+
+
+def test_a_schedule_without_its_zone_puts_its_due_run_and_says_why_it_stops(env):
+    warnings = []
+    env.port.warn = lambda event, reason: warnings.append(reason)
+    with_zone_data(env, 0)
+    env.schedule(cron="0 9 * * *")
+    with_zone_data(env, None)
+    assert env.work_after(9 * HOUR_S) == [9 * HOUR_S]
+    assert env.work_after(HOUR_S) == []
+    queue = env.table.queues["q"]
+    assert len(warnings) == 1
+    assert all("'job'" in text and "Nowhere" in text for text in (*warnings, failure_of(queue)))
+    with_zone_data(env, 0)
+    assert env.work_after(1) == []
+    assert not failure_of(queue)
+    assert env.work_after(DAY_S - HOUR_S) == [DAY_S + 9 * HOUR_S]
+
+
+def failure_of(queue):
+    return queue.stats(0).schedule_failure
+
+
 # Cost
+
+
+def test_schedules_that_wait_for_absent_workers_are_not_polled(env, monkeypatch):
+    for number in range(20):
+        env.schedule(str(number), every_s=2)
+    for _ in range(6):
+        env.wait(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(QueueTable, "schedule", lambda *_: pytest.fail("a turn read a schedule"))
+        for _ in range(10):
+            env.wait(1)
+    assert len(env.work() + env.work_after(1)) == 20 * 8
 
 
 def test_many_schedules_cost_nothing_until_they_are_due(env, monkeypatch):
