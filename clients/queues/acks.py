@@ -1,6 +1,6 @@
 """Acks that the program does not wait for.
 
-Each is an ordinary persistent settlement. The window here bounds how many finished messages a crash
+Each is an ordinary settlement. The window here bounds how many finished messages a crash
 can redeliver: beyond it, a caller waits until there is room, or for its own ack.
 """
 

@@ -175,12 +175,11 @@ class BaseMessage:
 
     async def _refuse_as_noted(self) -> None:
         if self._lease.receipt.refusal is not None:
-            self._lease.receipt.persistent = True  # nobody is left to repeat it
             await carry_out(self, self._lease.receipt.refusal)
 
     def _row(self, verb: int, argument_us: int = 0, reason: str = "") -> Settlement:
         receipt = self._lease.receipt
-        if receipt.settled:
+        if receipt.settled and verb != receipt.retried:
             raise StaleLease("this message is settled already; a message is settled once")
         if reason:
             reason = clip(reason, REASON_BYTES_MAX)
@@ -190,45 +189,35 @@ class BaseMessage:
         row = self._row(verb, argument_us, reason)
         return SettleRequest(key=self._lease.queue.name, rows=[row], leases=[self._lease])
 
-    async def _settle(
-        self, verb: int, argument_us: int = 0, reason: str = "", persistent: bool = False
-    ) -> None:
+    async def _settle(self, verb: int, argument_us: int = 0, reason: str = "") -> None:
         if verb == EXTEND or type(self) is Message:
-            await self._settle_alone(self._request(verb, argument_us, reason), persistent)
+            await self._settle_alone(self._request(verb, argument_us, reason))
             return
         driver, row = self._channel.driver, self._row(verb, argument_us, reason)
-        future, receipt = driver.future(), self._lease.receipt
-        receipt.persistent |= persistent
+        future = driver.future()
         join_settlement(driver, future, self._lease, row)
         driver.flush_soon()
-        try:
-            result = await future
-        except BaseException:
-            receipt.persistent = True  # nobody is left to repeat it
-            raise
-        if result is None:
+        if (result := await future) is None:
             self._mark_settled()
         else:
-            self._on_result(verb, persistent, result)
+            self._on_result(verb, result)
 
-    async def _settle_alone(self, request: SettleRequest, persistent: bool) -> None:
-        channel, row, receipt = self._channel, request.rows[0], self._lease.receipt
+    async def _settle_alone(self, request: SettleRequest) -> None:
+        channel, row = self._channel, request.rows[0]
         request.future = channel.future()
-        receipt.persistent |= persistent
         try:
             channel.commit(channel.submit, request)
-            self._on_result(row.verb, persistent, await request.future)
+            self._on_result(row.verb, await request.future)
         except CoterieError:
             raise
         except BaseException:
-            receipt.persistent |= row.verb != EXTEND  # nobody is left to repeat it
             if not isinstance(request.future, asyncio.Future):  # a thread was interrupted
                 channel.submit(request)  # a no-op if the commit was reached
                 if row.verb != EXTEND:
                     self._mark_settled()
             raise
 
-    def _on_result(self, verb: int, persistent: bool, result: object) -> None:
+    def _on_result(self, verb: int, result: object) -> None:
         try:
             if result is not None:
                 result_of(result)
@@ -238,7 +227,7 @@ class BaseMessage:
             if not (verb == ACK and self._lease.receipt.acked):
                 raise
         except Indeterminate:
-            if persistent:
+            if verb not in (ACK, EXTEND):  # `task_done` may repeat an ack.
                 self._unacked.pop(self._lease.receipt, None)
             raise
         if verb != EXTEND:
@@ -246,7 +235,7 @@ class BaseMessage:
 
     def _mark_settled(self) -> None:
         receipt = self._lease.receipt
-        receipt.settled, receipt.auto_extend = True, False
+        receipt.settled, receipt.auto_extend, receipt.retried = True, False, None
         self._unacked.pop(receipt, None)
 
     async def _ack_in_background(self) -> None:
@@ -301,7 +290,7 @@ class BaseMessage:
             self._mark_settled()
             self._nack = "unconfirmed"
             try:
-                await self._settle_alone(request, True)
+                await self._settle_alone(request)
                 self._nack = "stored"
             except StaleLease:
                 self._nack = "stale"
@@ -310,7 +299,6 @@ class BaseMessage:
 
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
-        self._lease.receipt.persistent = True
         self._channel.submit_soon(request)  # a duplicate is stale and harmless
         self._mark_settled()
 
@@ -339,8 +327,8 @@ class AsyncMessage(BaseMessage):
     async def ack(self, *, wait: bool = True) -> None:
         """Acknowledge the message. Once this returns, it is never delivered again.
 
-        Raises `StaleLease` if it was already redelivered. After `Indeterminate` it may still be
-        redelivered: delivery is at least once.
+        Raises `StaleLease` if it was already redelivered. After `Indeterminate`, the client goes on
+        sending the ack, and you may call this again to wait for it.
 
         Without `wait`, the ack is sent within 15 ms, and is unconfirmed as a consumer's is. A crash
         or a blocked event loop can then redeliver the message. A failure goes to the hook that gets
@@ -382,15 +370,17 @@ class AsyncMessage(BaseMessage):
     async def may_start(self, *, wait: bool = True) -> bool:
         """Whether a job that has waited in this program may still start.
 
-        It may not if its queue is paused or its lease is lost. Then `release` the message.
+        It may not if its queue is paused, its lease is lost, or it would exceed the queue's
+        `max_rate`. Then `release` the message.
         Without `wait`, the result is also False if only the cluster could tell.
         """
         if self._lease.receipt.settled:
             return False
         check = self._channel.driver.state(StartCheck)
-        return check.is_certain(self._lease) or (
+        is_held = check.is_certain(self._lease) or (
             wait and await check.ask(self._channel, self._lease)
         )
+        return is_held and check.keeps_pace(self._lease)
 
     async def __aenter__(self) -> AsyncMessage:
         if self._is_in_doubt():
@@ -407,17 +397,22 @@ class AsyncMessage(BaseMessage):
         if self._batch is not None:
             self._batch.running.pop(self._lease.receipt, None)
         if self._lease.receipt.settled:
+            self._unacked.pop(self._lease.receipt, None)
             return
         if error is None and self._lease.receipt.refusal is not None:
             await self._refuse_as_noted()
         elif error is None:
-            await self._settle(ACK, 0, "", True)
+            try:
+                await self._settle(ACK)
+            except Indeterminate:
+                self._unacked.pop(self._lease.receipt, None)
+                raise
         elif self._is_interrupt(error):
             self._channel.commit(self._release_nowait)
         else:
             self._nack = "unconfirmed"
             try:
-                await self._settle(NACK, self._retry_delay_us(), describe(error), True)
+                await self._settle(NACK, self._retry_delay_us(), describe(error))
                 self._nack = "stored"
             except CoterieError as failure:
                 if isinstance(failure, StaleLease):
@@ -432,8 +427,8 @@ class Message(BaseMessage):
     acknowledges the message on success. After an exception, the message is redelivered in 1 to 75
     s. On Ctrl-C or cancellation it is released.
 
-    The client retries the block's ack or nack through an outage of any length. The block waits for
-    that for the client's `timeout`, and then raises `Indeterminate` or your code's exception.
+    A message's first settlement stands, and the client retries it through an outage of any length.
+    The caller waits for that for the client's `timeout`, and then gets `Indeterminate`.
 
     Settling a message twice raises `StaleLease`, as does a settlement or a new block after it was
     redelivered. An interrupted settlement continues in the background.
@@ -504,8 +499,6 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
             if batches:
                 await _submit_together(driver, list(batches))
         except asyncio.CancelledError:
-            for message in messages:
-                message._lease.receipt.persistent = True
             with contextlib.suppress(CoterieError):  # the client has closed
                 driver.submit_together(list(_ack_batches(messages[end:], failures)))
             raise
@@ -513,7 +506,7 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
             results = batch.result if type(batch.result) is list else [batch.result] * len(acked)
             for message, result in zip(acked, results, strict=True):
                 try:
-                    message._on_result(ACK, False, result)
+                    message._on_result(ACK, result)
                 except CoterieError as error:
                     failures.append(error)
     if failures:

@@ -49,7 +49,7 @@ class Callers:
 
 
 class BackgroundSettlement:
-    """A `Part` that settles a message. The client retries it through an outage."""
+    """A `Part` that settles a message."""
 
     __slots__ = ("_has_joined", "is_done", "lease", "result", "row")
 
@@ -60,7 +60,7 @@ class BackgroundSettlement:
 
     def join(self, driver: Driver) -> None:
         if not (self._has_joined or self.is_done):  # `commit` may post it twice
-            self._has_joined = self.lease.receipt.persistent = True
+            self._has_joined = True
             try:
                 if driver.core is None:  # after a fork, or a reopening
                     driver.attach()

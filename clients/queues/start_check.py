@@ -2,9 +2,12 @@
 
 Meanwhile its queue may have been paused, or its lease may have ended while the process stalled.
 A job that has only just arrived needs no request, so a worker of short jobs asks little.
+Jobs that have waited together must also not start faster than the queue's `max_rate`.
 """
 
 from __future__ import annotations
+
+import threading
 
 from ...protocols.queue.messages import (
     DONE,
@@ -16,6 +19,7 @@ from ...protocols.queue.messages import (
     Settlement,
 )
 from ..core.policy import LONG_AGO
+from ..core.queues.pace import StartPace, paced_at
 from ..core.queues.records import PLUGIN, Lease
 from ..core.records import Call
 from ..errors import expect
@@ -40,6 +44,24 @@ class StartCheck(ClientState):
     def after_fork(self) -> None:
         self._read_at: dict[str, float] = {}
         """By queue, when the last read began that found it running."""
+        self._paces: dict[str, StartPace | None] = {}
+        self._mutex = threading.Lock()
+
+    def keeps_pace(self, lease: Lease) -> bool:
+        """Count the job's start, or return False if that would exceed the queue's `max_rate`."""
+        if (known := lease.queue.pace) is None:
+            return True
+        name, receipt, now = lease.queue.name, lease.receipt, self._now()
+        if now < receipt.admitted_at + known.tolerance_s:  # An adapter may ask twice.
+            return True
+        with self._mutex:
+            if len(self._paces) >= QUEUES_MAX and name not in self._paces:
+                self._paces.clear()
+            pace = self._paces[name] = paced_at(self._paces.get(name), known.interval_s)
+            if pace is not None and not pace.admit(now):
+                return False
+        receipt.admitted_at = now
+        return True
 
     def is_certain(self, lease: Lease) -> bool:
         """Whether the job may start without a request."""

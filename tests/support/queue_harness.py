@@ -250,6 +250,7 @@ class QueueCluster(PartitionedCluster):
         return queue.Delivered(
             row.queue, row.consumer, after, tuple(deliveries), declared=state.declared,
             no_prefetch=state.pace is not None,
+            interval_ns=state.pace.interval_ns if state.pace else 0,
         )  # fmt: skip
 
     def _notify(self, client: int, notification: Any) -> None:

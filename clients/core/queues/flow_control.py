@@ -29,6 +29,7 @@ from ..policy import NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
 from .busy import BusyReports
+from .pace import paced_at
 from .prefetch import ROUND_TRIP_MAX_S
 from .receivers import Receivers
 from .records import Receipt, Stream, is_denied, leases_of
@@ -352,6 +353,7 @@ class FlowControl:
             self._change(stream, Event.LOSS)
             return
         stream.queue.takeable = notification.takeable
+        stream.queue.pace = paced_at(stream.queue.pace, notification.interval_ns / 1e9)
         if notification.no_prefetch:  # Credit for it would put off the request for each message.
             stream.stop_prefetch()
         if new := [one for one in notification.deliveries if one.token > stream.known_token]:

@@ -201,12 +201,13 @@ class Receivers:
 
     def _take(self, stream: Stream, most: int, now: float) -> list[Lease]:
         leases: list[Lease] = []
+        pace = stream.queue.pace
         while len(leases) < most:
             try:
                 lease = stream.buffer.popleft()
             except IndexError:
                 break
-            if lease.ttl_at > now:
+            if lease.ttl_at > now and (pace is None or pace.admit(now)):
                 leases.append(lease)
             else:
                 self._automatic.release(lease.receipt)

@@ -28,6 +28,7 @@ from ....protocols.queue.settings import DEFAULTS, values_of
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .declarations import Defaults, PassedSettings, expected_by, merged
+from .pace import StartPace
 from .prefetch import RecentDemand, hold_s
 from .states import CLOSED, CURRENT, POLLING, DeliveryState, StreamState
 
@@ -57,6 +58,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `takeable`: the leader's estimate of what a `Take` can get, plus this client's puts since.
       None: it gets nothing. `takes`: how many are in flight.
     - `client`: the id of the core that this belongs to.
+    - `pace`: of the messages that are handed over, if the queue has a `max_rate`.
     """
 
     name: str
@@ -90,6 +92,7 @@ class QueueState(msgspec.Struct, eq=False):
     takeable: int | None = None
     takes: int = 0
     client: int = 0
+    pace: StartPace | None = None
 
     def __repr__(self) -> str:
         # A failed `deque.remove` formats its argument, which would reach every waiting request.
@@ -268,14 +271,14 @@ class Receipt(msgspec.Struct, eq=False):
     """A lease without its message. Schedules and retries keep this, so that they pin no body.
 
     - `acked`: an ack that went on in the background succeeded, so a repeated one does too.
-    - `persistent`: the program cannot repeat its settlement, so the client retries that even after
-      reporting an error.
+    - `retried`: the verb of a settlement that goes on in the background. The program may repeat it.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `is_used`: returns a false value once the program has dropped the message.
     - `is_begun`: the leader has confirmed the report of its start, so it cannot be recalled.
     - `extended_until`: the lease lasts at least until then, by the last confirmed extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
+    - `admitted_at`: when `may_start` last counted it towards the queue's `max_rate`.
     - `refusal`: a call of `nack`, `reject` or `release` that nobody has awaited yet.
     """
 
@@ -284,13 +287,14 @@ class Receipt(msgspec.Struct, eq=False):
     token: int
     settled: bool = False
     acked: bool = False
-    persistent: bool = False
+    retried: int | None = None
     auto_extend: bool = False
     extend_at: float = NEVER
     renewing: bool = False
     requested_until: float = LONG_AGO
     is_begun: bool = False
     extended_until: float = LONG_AGO
+    admitted_at: float = LONG_AGO
     is_used: Callable[[], object] = lambda: True
     refusal: Callable[[Any], Any] | None = None
 

@@ -1,7 +1,7 @@
 """Batches each turn's settlements (ack, nack, release, reject, extend) per queue.
 
-Each caller gets the outcome of its own message. A persistent settlement that fails for want of a
-cluster continues as an automatic one.
+Each caller gets the outcome of its own message. A settlement that fails for want of a cluster
+continues as an automatic one, and the message can then be settled in no other way.
 """
 
 from __future__ import annotations
@@ -185,9 +185,11 @@ class Settlements:
             receipt.requested_until = LONG_AGO
             return result
         receipt.auto_extend = False  # the program has finished with the message
-        if not (receipt.persistent and is_transient(result)):
+        if not is_transient(result):
             return result
-        self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
+        if receipt.retried is None:
+            receipt.settled, receipt.retried = True, row.verb
+            self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
         cause = unexpected(result)
         kind = _RETRYING.get(type(cause), Indeterminate)
         return kind(f"settling the message is still being retried: {cause}")

@@ -17,7 +17,7 @@ UNITS_US = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000
 class Pace:
     """`next_ns` is replicated state: the log time for which the next lease is planned."""
 
-    __slots__ = ("_interval_ns", "next_ns", "rate")
+    __slots__ = ("interval_ns", "next_ns", "rate")
 
     def __init__(self, rate: str) -> None:
         parts = RATE.fullmatch(rate)
@@ -25,7 +25,7 @@ class Pace:
         period_us = int(parts[2] or 1) * UNITS_US[parts[3]]
         self.rate = rate
         self.next_ns = 0
-        self._interval_ns = (period_us + SLACK_US) * 1_000 // int(parts[1]) + 1
+        self.interval_ns = (period_us + SLACK_US) * 1_000 // int(parts[1]) + 1
 
     @property
     def next_us(self) -> int:
@@ -35,7 +35,7 @@ class Pace:
     def allowed(self, time_us: int) -> int:
         """How many messages may be leased at this log time."""
         ahead_ns = max(0, self.next_ns - time_us * 1_000)
-        return max(0, (SLACK_US * 1_000 - ahead_ns) // self._interval_ns + 1)
+        return max(0, (SLACK_US * 1_000 - ahead_ns) // self.interval_ns + 1)
 
     def on_leased(self, time_us: int, count: int) -> None:
-        self.next_ns = max(self.next_ns, time_us * 1_000) + count * self._interval_ns
+        self.next_ns = max(self.next_ns, time_us * 1_000) + count * self.interval_ns

@@ -752,10 +752,10 @@ def test_task_done_skips_a_message_whose_lease_is_stale(cluster: QueueCluster) -
     jobs = Inbox(nowhere, Message)
     first, second = jobs.add(got(user, "jobs", 2))
     with pytest.raises(StaleLease):
-        first._on_result(EXTEND, False, STALE)
+        first._on_result(EXTEND, STALE)
     assert jobs.oldest().id == first.id, "its ack may still count"
     with pytest.raises(StaleLease):
-        first._on_result(ACK, False, STALE)
+        first._on_result(ACK, STALE)
     assert jobs.oldest().id == second.id
 
 
@@ -795,8 +795,8 @@ def test_settlements_in_flight_are_bounded(
     first, second = got(user, "jobs", 2)
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 1)
     user.queues.submit(user.settle_request(first, ACK), user.now)
-    assert type(user.settle(second, ACK).result) is Busy
-    assert user.settle(second, ACK).result is None
+    assert isinstance(user.settle(second, ACK).result, Busy)
+    assert cluster.stats("jobs").acked == 2  # It went on in the background.
 
 
 # --- joining --------------------------------------------------------------------------------------

@@ -16,10 +16,11 @@ from coterie.clients.core.queues.records import (
     SettleRequest,
     Subscription,
 )
-from coterie.clients.errors import Busy, Indeterminate, Unavailable
+from coterie.clients.errors import Busy, Indeterminate, StaleLease, Unavailable
 from coterie.clients.queues.inbox import Inbox
 from coterie.clients.queues.message import AsyncMessage, Message
 from coterie.protocols.errors import Code
+from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.messages import (
     ACK,
@@ -208,13 +209,30 @@ def test_a_program_may_catch_unavailable_from_a_with_block_and_ack_again(cluster
     asyncio.run(work())
 
 
+@pytest.mark.parametrize(("first", "counts"), [("ack", (0, 0, 0, 0)), ("reject", (0, 0, 0, 1))])
+def test_a_handlers_own_settlement_stands_through_an_outage(cluster, user, first, counts):
+    fill(cluster, 1)
+    message = AsyncMessage(channel_of(user), user.get("jobs").result[0], {})
+    group = partition_of("jobs", cluster.partitions)
+    cluster.lead(group, None)
+
+    async def work():
+        with pytest.raises(Indeterminate):
+            async with message:
+                await getattr(message, first)()
+        with pytest.raises(StaleLease):
+            await message.nack()
+
+    asyncio.run(work())
+    cluster.lead(group, ENDPOINTS[0])
+    user.pass_time(5.0)
+    assert cluster.counts("jobs") == counts
+
+
 @pytest.mark.parametrize("verb", [ACK, NACK, RELEASE])
-def test_a_persistent_settlement_outlasts_the_limit_on_settlements(
-    cluster, user, monkeypatch, verb
-):
+def test_a_settlement_outlasts_the_limit_on_settlements(cluster, user, monkeypatch, verb):
     fill(cluster, 1)
     request = user.settle_request(user.get("jobs").result[0], verb)
-    request.leases[0].receipt.persistent = True
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
     error = user.submit(request).result
     assert isinstance(error, Indeterminate) and isinstance(error, Busy)

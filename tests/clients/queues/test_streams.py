@@ -1379,7 +1379,7 @@ def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluste
     assert verbs(cluster, EXTEND) == []
 
 
-def test_a_failed_ack_stops_auto_extend(
+def test_a_failed_settlement_stops_auto_extend_and_is_retried(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = QueueClient(cluster)
@@ -1390,12 +1390,13 @@ def test_a_failed_ack_stops_auto_extend(
     cluster.lead(group, None)
     settle_request = user.settle(first, ACK)
     user.pass_time(8.0)
-    assert type(settle_request.result) is Unavailable
+    assert isinstance(settle_request.result, Unavailable)
     cluster.lead(group, ENDPOINTS[0])
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
-    assert type(user.settle(second, NACK).result) is Busy
+    assert isinstance(user.settle(second, NACK).result, Busy)
+    assert not (first.receipt.auto_extend or second.receipt.auto_extend)
     user.pass_time(4.0)
-    assert cluster.counts("jobs") == (2, 0, 0, 0)
+    assert cluster.counts("jobs") == (1, 0, 0, 0)
 
 
 def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCluster) -> None:

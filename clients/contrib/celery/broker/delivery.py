@@ -30,7 +30,6 @@ SETTLING_MAX = 1_000
 def release_soon(message: Message) -> None:
     """For a signal handler or the client's thread, which may neither take a lock nor wait."""
     request = message._request(RELEASE)
-    message._lease.receipt.persistent = True
     message._mark_settled()
     message._channel.submit_soon(request)
 
