@@ -10,14 +10,19 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Generic, Literal, TypeVar
 
+from ....protocols.mesi.messages import RESULTS_SUFFIX
 from ...aio import AsyncClient
 from ...cache.cache import AsyncCache, Cache
+from ...cache.default_size import Size
 from ...queues.queue import AsyncQueue, Queue
 from ...sync import Client
 from .urls import QUEUE_DEFAULTS, parse_worker_url
 
 QUEUES_MAX = 1_000
 """Queue objects that a site keeps for reuse."""
+
+RESULT_SETTINGS: dict[str, Any] = {"max_bytes": Size.FOLLOWS_MEMORY}
+"""Those of a result cache. An operator may have created it with another size."""
 
 T = TypeVar("T")
 
@@ -42,6 +47,13 @@ class Site:
     def cache(self, name: str, codec: Literal["msgpack"] | None = None) -> Cache:
         return self.client.cache(self.url.prefix + name, codec=codec)
 
+    def result_cache(self, name: str) -> Cache:
+        """Return the cache for a framework's results, which evicts its oldest to make room.
+
+        `cache(name)` has the results of earlier releases; see `migration/results.py`.
+        """
+        return self.client.cache(self.url.prefix + name + RESULTS_SUFFIX, **RESULT_SETTINGS)
+
     def configure(self, queue: Queue) -> int:
         """Apply the URL's settings to a queue that may exist, and return its `max_deliveries`."""
         queue.configure()
@@ -53,6 +65,10 @@ class Site:
 
     def async_cache(self, name: str) -> AsyncCache:
         return self._async_client().cache(self.url.prefix + name)
+
+    def async_result_cache(self, name: str) -> AsyncCache:
+        name = self.url.prefix + name + RESULTS_SUFFIX
+        return self._async_client().cache(name, **RESULT_SETTINGS)
 
     async def close_async_client(self) -> None:
         """Close this thread's async client, if it has one. The next use makes another."""

@@ -1,5 +1,6 @@
 """The adapters keep one client for each URL."""
 
+from coterie.clients.contrib._shared.migration.results import EarlierResults
 from coterie.clients.contrib._shared.site import PerUrl, Site
 
 NOWHERE = "coterie://127.0.0.1:1"
@@ -22,3 +23,21 @@ def test_the_least_recently_used_site_is_dropped():
     site_at(f"{NOWHERE}/wiki")
     assert site_at(f"{NOWHERE}/shop") is shop
     assert site_at(f"{NOWHERE}/blog") is not blog
+
+
+def test_a_result_cache_evicts_and_leaves_the_earlier_results_readable(cluster):
+    name = "recent"
+    hosts = ",".join(one.removeprefix("tcp://") for one in cluster.endpoints)
+    site = Site(f"coterie://{hosts}/{name}")
+    site.cache("tasks.results")["a"] = b"old"
+    results, earlier = (
+        site.result_cache("tasks.results"),
+        EarlierResults(site.cache("tasks.results")),
+    )
+    results["a"] = b"new"
+    (info,) = [one for one in site.client.caches() if one.name == results.name]
+    assert info.name == f"{name}.tasks.results.recent" and info.durable and info.max_bytes
+    assert earlier.get("a") == b"old"
+    earlier.supersede("a")
+    assert (earlier.get("a"), results["a"]) == (None, b"new")
+    site.client.close()

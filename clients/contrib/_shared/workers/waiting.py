@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -62,6 +63,8 @@ class Patience(NamedTuple):
 
 
 WORKER = Patience(outage=True)
+STORING = Patience(outage=True, room_s=math.inf)
+"""For a worker's write of a result. Full nodes take it, but a full Redis store is an outage."""
 
 
 def in_thread(function: Callable[[], T], *, or_here: bool = False) -> Future[T]:
