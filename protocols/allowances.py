@@ -74,12 +74,14 @@ class Allowances:
     plugin_outlines: Allowance = field(default_factory=Allowance)
 
     # The pool
+    pool: Allowance = field(default_factory=Allowance)
+    """All of it, whatever is stored. It only sizes the durable caches that evict."""
     unused: Allowance = field(default_factory=Allowance)
     """What stored data leaves of it. The bodies of messages may take a part of that."""
     queues: Allowance = field(default_factory=Allowance)
     """They are refused by `limits/admission.py`, so this has no limit."""
     caches: Allowance = field(default_factory=Allowance)
-    """The durable values. Its limit is what queues leave, and only sizes the caches that evict."""
+    """The durable values. Its limit is what queues leave, and only sizes the volatile ones."""
     volatile_caches: Allowance = field(default_factory=Allowance)
     """They get what the durable values leave, and at most this."""
     incoming_snapshots: Allowance = field(default_factory=Allowance)

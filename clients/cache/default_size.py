@@ -1,8 +1,8 @@
 """The `max_bytes` of a cache that must evict, but whose program names no size.
 
 A fixed size would be too large for a small node, where writes would get `Full` before any eviction.
-So the client that creates the cache derives it from a node's memory. It is then stored like any
-other `max_bytes`.
+So the client that creates the cache derives it from a node's memory, however full that is then.
+It is stored like any other `max_bytes`.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ async def default_size(channel: Channel, least: int) -> int | None:
     status = json.loads(expect(response, mesi.CacheStats).status)
     if await has_redis_store(channel):
         return None
-    limit = status["memory"]["limit_bytes"] or status["memory"]["default_limit_bytes"]
+    memory = status["memory"]
+    limit = memory["limit_bytes"] or memory.get("pool_bytes") or memory["default_limit_bytes"]
     most = mesi.VOLATILE_BYTES
     return max(least, min(most, limit // MEMORY_DIVISOR or most))

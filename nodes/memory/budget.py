@@ -114,6 +114,7 @@ class MemoryBudget:
         volatile = allowances.volatile_caches.used()
         self._measure(queues + durable + volatile + incoming)
         pool = min(pool_of(self.available), self.use.limit - self._uncounted) - incoming
+        self._lend(allowances.pool, pool_of(self.available))
         # Volatile values give way to both.
         self._lend(allowances.unused, pool - queues - durable)
         self._lend(allowances.caches, pool - queues)

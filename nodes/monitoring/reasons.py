@@ -73,6 +73,8 @@ class Cause(StrEnum):
     """Queues are near their limit of memory or disk space."""
     LIMIT = "limit"
     """Another shared limit is nearly reached."""
+    RESULTS_EVICTED = "results_evicted"
+    """In the last 10 minutes, a task framework's results were evicted before their time."""
     IDEMPOTENCY = "idempotency"
     """For lack of room, the cluster forgets `dedup_id`s or `Idempotency-Key`s early."""
     OVERRIDDEN = "overridden"
@@ -107,6 +109,7 @@ ADVISORY = frozenset(
         Cause.PLUGIN_UNSAVED,
         Cause.QUEUE_LIMIT,
         Cause.LIMIT,
+        Cause.RESULTS_EVICTED,
         Cause.OVERRIDDEN,
         Cause.KEYS,
         Cause.SETTINGS,
@@ -362,6 +365,19 @@ def withheld_messages(count: int, queue: str | None) -> Reason:
         f"for lack of memory, queues hold back {count} ready messages{most}",
         "give the nodes more memory and raise --queue-memory-bytes if it is set, or see"
         " 'coterie queue why' for the leases, retries or dead letters that must end first",
+    )
+
+
+def results_evicted(cache: str, lifetime_s: float, *, is_exact: bool) -> Reason:
+    unit_s, unit = (
+        (1, "s") if lifetime_s < 120 else (60, "min") if lifetime_s < 7_200 else (3_600, "h")
+    )
+    return Reason(
+        Cause.RESULTS_EVICTED,
+        f"cache {cache!r} evicts results before their time; they now last"
+        f" {'about' if is_exact else 'at least'} {lifetime_s / unit_s:.0f} {unit}",
+        "if that is too short, store no results that nobody reads, free memory on full nodes,"
+        " or create the cache again with a larger max_bytes",
     )
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ..metrics import Metric, counter, gauge
 from .cacher import Cacher
 from .home.home import Home
 from .memory import Memory
+from .state.lifetimes import Lifetime
 
 _TOTALS = (
     "busy", "holders", "held", "keys", "bytes", "fetches", "writes", "invalidated", "acknowledged",
@@ -16,6 +17,11 @@ _TOTALS = (
 )  # fmt: skip
 
 _GAUGES = ("busy", "holders", "held", "keys", "bytes", "dirty")
+
+EVICTED_RECENTLY_US = 600_000_000
+"""For how long an early eviction of a result is reported."""
+
+RESULT_CACHES_MAX = 100
 
 
 def retire(home: Home, retired: dict[str, int]) -> None:
@@ -33,6 +39,7 @@ def summary(
     memory: Memory,
     retired: dict[str, int],
     reads_with_value: int,
+    pool_bytes: int,
 ) -> dict[str, Any]:
     """Report this node's cacher and the totals of its homes, which include `counts`."""
     held = cacher.status()
@@ -46,6 +53,7 @@ def summary(
         "memory": {
             "limit_bytes": memory.limit,
             "default_limit_bytes": memory.default_limit,
+            "pool_bytes": pool_bytes,
             "durable_bytes": memory.measure_durable(),
             "volatile_bytes": memory.volatile,
             "evictions": memory.evictions,
@@ -59,6 +67,24 @@ def summary(
             "write_wait_ms_p99": _percentile_ms(waits, 0.99),
         },
     }
+
+
+def evicted_results(partitions: Iterable[tuple[Mapping[str, Lifetime], int]]) -> dict[str, Any]:
+    """Report how long results last in the caches that evict them early.
+
+    Each partition comes with its present time. The one where they last least counts.
+    """
+    found = sorted(
+        (not one.is_exact, one.age_us, cache)
+        for lifetimes, now_us in partitions
+        for cache, one in lifetimes.items()
+        if now_us < one.evicted_at_us + EVICTED_RECENTLY_US
+    )
+    caches: dict[str, Any] = {}
+    for is_bound, age_us, cache in found:
+        if cache not in caches and len(caches) < RESULT_CACHES_MAX:
+            caches[cache] = {"lifetime_s": round(age_us / 1e6, 3), "is_exact": not is_bound}
+    return caches
 
 
 def _percentile_ms(waits: Sequence[float], share: float) -> float:

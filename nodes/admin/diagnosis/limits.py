@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from ....clients.config.parsing import describe_bytes
 from ....protocols.limits.catalog import MEMORY, QUEUE_DISK, WARNING_SHARE, Use
-from ...monitoring.reasons import Reason, near_limit, withheld_messages
-from ..report import Report
+from ...monitoring.reasons import Reason, near_limit, results_evicted, withheld_messages
+from ..report import EvictedResults, Report
 
 NOTABLE_SHARE = 0.1
 """Of another limit. Less would not explain a node's memory."""
@@ -41,6 +41,20 @@ def held_back_queues(reports: Mapping[str, Report]) -> list[Reason]:
         return []
     listed = {name: q.withheld for one in led for name, q in one.queues.items() if q.withheld}
     return [withheld_messages(count, max(listed, key=listed.__getitem__, default=None))]
+
+
+def evicted_results(reports: Mapping[str, Report]) -> list[Reason]:
+    """A warning for each cache that has lately evicted results before their time."""
+    by_cache: dict[str, list[EvictedResults]] = {}
+    for report in reports.values():
+        for cache, figure in report.mesi.evicted_results.items():
+            by_cache.setdefault(cache, []).append(figure)
+    reasons = []
+    for cache, figures in sorted(by_cache.items()):
+        exact = [one.lifetime_s for one in figures if one.is_exact]
+        lifetime_s = min(exact, default=max(one.lifetime_s for one in figures))
+        reasons.append(results_evicted(cache, lifetime_s, is_exact=bool(exact)))
+    return reasons
 
 
 def _with_contents(memory: Use, uses: Iterable[Use]) -> Use:

@@ -1,19 +1,23 @@
-"""Lets a durable cache with `max_bytes` take writes on full nodes, without growing.
+"""Lets a durable cache with `max_bytes` take every write on full nodes.
 
 Replicas have different limits, so the state machine cannot know that a node is full. The home
-therefore follows such writes with an `Evict` back to the size that the cache had before them.
+therefore follows such writes with an `Evict` back to a *ceiling*: the size that the cache had
+before them.
+
+That alone would leave a cache nothing if other data had taken the memory first. So a cache may grow
+to a *floor*. A floor for each cache would have no bound, so the partition's evicting caches have
+one together. Beyond it, a small cache grows at the cost of the largest.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from functools import partial
 
+from ...limits.names import prefix_of
 from ..messages import Evict
 from .backend import Callback, Host, internal_command
-
-EVICTED_DIVISOR = 2
-"""One write may evict at most half of its cache's other rows in the partition."""
 
 
 class Ceilings:
@@ -23,22 +27,23 @@ class Ceilings:
         """By cache. It is kept while an `Evict` is under way, because the cache is larger then."""
         self._due: dict[str, None] = {}
         self._proposed: Counter[str] = Counter()
+        self._growth = self._floor = 0
+        """By how much the admitted writes have raised the ceilings, and the highest floor."""
+        self._rows: dict[str, int] = {}
+        """By cache, the memory of the largest row among those writes. It must stay."""
 
-    def admit(self, cache: str, more: int, replaced: int) -> bool:
-        """Arrange that a write evicts as much as it adds. Return False if it cannot.
+    def admit(self, cache: str, more: int, row: int, floor: int) -> None:
+        """Arrange that a write evicts what it adds, or what exceeds the floor.
 
-        `replaced` is the memory of the row that the write replaces, which makes no room.
+        `row` is the memory of its largest row. That comes on top of the floor, so that one large
+        write empties no cache.
         """
-        home = self._home
-        table = home.machine.tables.get(cache)
-        if table is None or not home.machine.share_of(cache):
-            return False
-        ceiling = self._ceilings.get(cache, table.memory)
-        if more > (ceiling - replaced) // EVICTED_DIVISOR:
-            return False
-        self._ceilings[cache] = ceiling
+        before = self._size(cache)
+        ceiling = self._ceilings[cache] = max(before, min(before + more, floor + row))
+        self._growth += ceiling - before
+        self._floor = max(self._floor, floor + row)
+        self._rows[cache] = max(self._rows.get(cache, 0), row)
         self._due[cache] = None
-        return True
 
     def of(self, cache: str) -> int:
         """The memory at which the cache evicts at present."""
@@ -46,12 +51,44 @@ class Ceilings:
 
     def propose(self) -> None:
         """Call it after the admitted writes have been proposed."""
+        if not self._due:
+            return
+        if self._growth:
+            self._take_from_largest()
+        self._growth, self._floor, self._rows = 0, 0, {}
         home = self._home
         while self._due:
             cache, _ = self._due.popitem()
             self._proposed[cache] += 1
             command = internal_command(Evict(cache, self._ceilings[cache]))
             home.port.propose(home.group, command, Callback(home, partial(self._on_evicted, cache)))
+
+    def _size(self, cache: str) -> int:
+        table = self._home.machine.tables.get(cache)
+        return self._ceilings.get(cache, 0 if table is None else table.memory)
+
+    def _take_from_largest(self) -> None:
+        """Lower the largest ceilings by the growth that exceeds the floor.
+
+        A cache counts once for each cache of its prefix, so a program gains nothing by having many.
+        """
+        stored = self._home.machine.settings.items()
+        evicting = [cache for cache, settings in stored if settings.durable and settings.max_bytes]
+        sizes = {cache: size for cache in evicting if (size := self._size(cache))}
+        excess = min(self._growth, sum(sizes.values()) - self._floor)
+        prefixes = {cache: prefix_of(cache) for cache in sizes}
+        counts = Counter(prefixes.values())
+        largest = [(-size * counts[prefixes[cache]], cache) for cache, size in sizes.items()]
+        heapq.heapify(largest)
+        while excess > 0 and largest:
+            _, cache = heapq.heappop(largest)
+            size = self._size(cache)
+            # At most half, because another cache may then be the largest.
+            if (taken := min(excess, (size + 1) // 2, size - self._rows.get(cache, 0))) > 0:
+                excess -= taken
+                self._ceilings[cache] = size - taken
+                self._due[cache] = None
+                heapq.heappush(largest, ((taken - size) * counts[prefixes[cache]], cache))
 
     def _on_evicted(self, cache: str, _: object) -> None:
         self._proposed[cache] -= 1

@@ -176,7 +176,7 @@ class Router(Backend):
         if type(write.operation) not in (Set, SetMany, Add, Cas, Increment, Count):
             return None
         cache = write.name[0]
-        more, replaced = self._growth(write.operation)
+        more, replaced, largest = self._growth(write.operation)
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
         if share:
             self._second_chances.on_write(cache, more + replaced)
@@ -185,17 +185,20 @@ class Router(Backend):
         repeat = write.idempotency_key
         if repeat and (repeat in self._admitted_keys or write.recorded(self._machine)):
             return None
-        refusal = self._quotas.admit(write.request, cache, more)
-        if refusal is not None:
-            may_evict = refusal.code is Code.FULL and self._ceilings.admit(cache, more, replaced)
-            return None if may_evict else refusal
+        if not share:
+            if refusal := self._quotas.refusal(write.request, cache, more):
+                return refusal
+        elif (floor := self._quotas.floor(self._home.group, more)) is not None:
+            self._ceilings.admit(cache, more, largest, floor)
+            return None
+        self._quotas.reserve(cache, more)
         self._admitted[write.identity] = cache, more
         if repeat:
             self._admitted_keys[repeat] = None
         return None
 
-    def _growth(self, write: Any) -> tuple[int, int]:
-        """The memory that a write may add, and that of the rows which it replaces."""
+    def _growth(self, write: Any) -> tuple[int, int, int]:
+        """The memory that a write may add, that it replaces, and of its largest row."""
         rows: Iterable[tuple[str, bytes]]
         if type(write) is SetMany:
             rows = zip(write.keys, write.values, strict=True)
@@ -205,12 +208,13 @@ class Router(Backend):
             rows = () if stored is None else ((write.key, stored),)
         else:
             rows = ((write.key, getattr(write, "value", b"")),)
-        needed = replaced = 0
+        needed = replaced = largest = 0
         for key, value in rows:
-            needed += memory_needed(key, value)
+            size = memory_needed(key, value)
+            needed, largest = needed + size, max(largest, size)
             if (row := self._machine.lookup((write.cache, key))) is not None:
                 replaced += memory_needed(key, row.value)
-        return needed - replaced, replaced
+        return needed - replaced, replaced, largest
 
     def written(self, writes: Sequence[Write]) -> None:
         for write in writes if self._admitted else ():

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from ... import features
 from ...checking import NAME_BYTES_MAX
 from ...common.sorted_keys import SortedKeys
 from ...errors import Code
@@ -76,6 +77,7 @@ from ..messages import (
 )
 from ..store import RowToSave
 from .deadlines import Deadlines
+from .lifetimes import Lifetimes
 from .settings import NEVER, NO_SETTINGS, Decision, SettingsTable
 from .table import (
     DEADLINE_BYTES,
@@ -168,6 +170,7 @@ class CacheMachine(StateMachine):
         """The cachers that may have a lease. None if any may."""
         self.evictions: dict[str, int] = {}
         """By cache. A statistic, not state."""
+        self.lifetimes = Lifetimes()
         self.on_evicted: Callable[[Name], None] | None = None
         # Cleared tables. They are no longer state, and are freed incrementally.
         self._garbage: list[Table] = []
@@ -501,6 +504,7 @@ class CacheMachine(StateMachine):
         if new:
             self._store_new(cache, new)
         if share := self.share_of(cache):
+            self.lifetimes.on_written(first, now_us)
             self.shrink(cache, share)
         return WrittenMany(len(operation.keys), first, tuple(heads))
 
@@ -563,6 +567,7 @@ class CacheMachine(StateMachine):
         self._follow_settings(moment, operation.cache, before)
         if not result.stored:
             self.evictions.pop(operation.cache, None)
+            self.lifetimes.latest.pop(operation.cache, None)
             if not before.durable:  # Skipping all offsets each time would exhaust the numbers.
                 self.skipped = self.reserved
         return result
@@ -667,6 +672,8 @@ class CacheMachine(StateMachine):
         return len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
 
     def _cannot_grow(self, cache: str, more: int) -> Failure | None:
+        if self.share_of(cache) and self._moment.supports(features.EVICTION_AT_PARTITION_LIMIT):
+            return None
         most, size = BYTES_MAX, self.size_of(cache)
         is_small = size.bytes + ROW_BYTES * size.count + more <= allowance_of(BYTES_MAX)
         if is_small and self._moment.supports(rules.RESERVES):
@@ -677,6 +684,7 @@ class CacheMachine(StateMachine):
         """Store a row, evict others if necessary, and return the row that it replaces."""
         before = self._store(name, row)
         if share := self.share_of(name[0]):
+            self.lifetimes.on_written(row.version, self._moment.real_time_us)
             is_exact = self._volatile or self._moment.supports(rules.SMALL_DEADLINES)
             self.shrink(name[0], share, 0 if is_exact else OLD_DEADLINE_BYTES - DEADLINE_BYTES)
         return before
@@ -791,7 +799,8 @@ class CacheMachine(StateMachine):
         table = self.tables[cache]
         while table.memory + surcharge * table.deadlines.count > memory and table.rows:
             name = (cache, next(iter(table.rows)))
-            self._remove(name)
+            if (row := self._remove(name)) is not None:
+                self.lifetimes.on_evicted(cache, row, self._moment.real_time_us)
             self.evictions[cache] = self.evictions.get(cache, 0) + 1
             if self.on_evicted is not None:
                 self.on_evicted(name)

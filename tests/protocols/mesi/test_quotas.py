@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.mesi import quotas
 from coterie.protocols.mesi.messages import (
     COUNTED,
     REFUSED,
@@ -15,11 +16,13 @@ from coterie.protocols.mesi.messages import (
     Size,
 )
 from coterie.protocols.mesi.state import machine
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import Failure, Shortage
 
 from support.settings_cluster import SettingsCluster
 
 LIMIT = 256 << 10
+FLOOR = LIMIT // 8 // 3 // 3
+"""Of one partition: a third of the reserve, for three partitions."""
 
 
 def limited(node="n1"):
@@ -96,15 +99,76 @@ def test_a_burst_on_a_full_node_leaves_an_evicting_cache_no_larger():
     assert 8 <= cluster.call(1, Size("pages")).count <= 12
 
 
+def evicting(cluster, *caches):
+    for cache in caches:
+        cluster.call(1, Configure(cache, durable=True, max_bytes=3 * LIMIT, partitions=3))
+
+
+def write(cluster, cache, count, size=100):
+    for n in range(count):
+        assert cluster.call(1, Set(cache, f"{size}/{n}", bytes(size))).done
+    cluster.run(0.1)
+    return cluster.logs[1].machine.tables[cache]
+
+
 def test_one_large_write_on_a_full_node_does_not_empty_an_evicting_cache():
     cluster, _ = evicting_cache_on_a_full_node()
-    assert cluster.call(1, Set("pages", "large", bytes(20_000))).code is Code.FULL
-    assert cluster.call(1, Size("pages")).count == 10
+    assert cluster.call(1, Set("pages", "large", bytes(50_000))).done
+    cluster.run(0.1)
+    assert list(cluster.logs[1].machine.tables["pages"].rows) == ["old9", "large"]
 
 
-def test_a_partition_with_nothing_to_evict_uses_the_reserve():
-    cluster, _ = evicting_cache_on_a_full_node()
-    assert cluster.call(2, Set("pages", "session", bytes(3_000))).done
+@pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
+def test_an_evicting_cache_grows_to_the_floor_after_others_have_used_up_the_reserve(node):
+    cluster, _ = limited(node)
+    evicting(cluster, "pages")
+    fill(cluster)
+    fill(cluster, lambda n: "".join(chr(ord("k") + int(digit)) for digit in str(n)))
+    table = write(cluster, "pages", 50)
+    assert FLOOR <= table.memory <= FLOOR + 1_000 and "100/49" in table.rows
+
+
+def test_exhausted_memory_refuses_no_write_of_an_evicting_cache(monkeypatch):
+    cluster = SettingsCluster()
+    evicting(cluster, "pages")
+    for has_lasted in (False, True):
+        shortage = Shortage("n2", "memory", LIMIT // 8, LIMIT // 32, True, has_lasted)
+        monkeypatch.setattr(cluster.plugins["n1"].port, "shortages", lambda _, s=shortage: [s])
+        assert isinstance(cluster.call(1, Set("logins", "k", b"")), Failure)
+        assert FLOOR <= write(cluster, "pages", 50).memory <= FLOOR + 1_000
+
+
+def test_a_cache_below_the_floor_grows_at_the_cost_of_the_largest():
+    cluster, memory = evicting_cache_on_a_full_node()
+    evicting(cluster, "sessions")
+    assert write(cluster, "sessions", 50).memory >= FLOOR
+    assert 6 <= cluster.call(1, Size("pages")).count < 10
+    assert memory.measure_durable() <= LIMIT
+
+
+def test_many_evicting_caches_share_one_floor_and_leave_another_prefix_its_part():
+    cluster, memory = limited()
+    tenants = [f"tenant{n}" for n in range(40)]
+    evicting(cluster, "pages", *tenants)
+    fill(cluster)
+    before, pages = memory.measure_durable(), write(cluster, "pages", 20)
+    for tenant in tenants:
+        assert write(cluster, tenant, 2, size=5_000).rows
+    assert memory.measure_durable() <= before + FLOOR + 6_000
+    assert pages.memory >= FLOOR // 3
+
+
+def test_a_full_partition_takes_the_writes_of_an_evicting_cache(monkeypatch):
+    for module in (machine, quotas):
+        monkeypatch.setattr(module, "BYTES_MAX", LIMIT)
+    cluster = SettingsCluster()
+    cluster.logs[1].machine._moment = cluster.logs[1].moment
+    evicting(cluster, "pages")
+    before = write(cluster, "pages", 20, size=2_000).memory
+    assert fill(cluster) == machine.FULL
+    assert before <= write(cluster, "pages", 60, size=2_001).memory <= before + 5_000
+    cluster.logs[1].moment.cluster_version = 10
+    assert cluster.call(1, Set("pages", "large", bytes(20_000))) == machine.FULL
 
 
 def test_writes_in_flight_count_towards_an_allowance():
@@ -177,18 +241,15 @@ def test_older_volatile_values_never_exceed_a_given_limit():
     assert memory.excess() == 1_000
 
 
-def test_a_row_that_grows_on_a_full_node_evicts_at_most_half_of_the_others():
+def test_a_row_that_grows_on_a_full_node_leaves_the_floor_to_the_others():
     cluster, _ = limited()
-    cluster.call(1, Configure("pages", durable=True, max_bytes=3 * LIMIT, partitions=3))
-    for n in range(10):
-        assert cluster.call(1, Set("pages", f"session{n}", bytes(500))).done
+    evicting(cluster, "pages")
+    table = write(cluster, "pages", 10, size=500)
     assert cluster.call(1, Set("pages", "page", bytes(30_000))).done
     assert fill(cluster).code is Code.FULL
-    refusal = cluster.call(1, Set("pages", "page", bytes(40_000)))
-    assert cluster.call(1, Size("pages")).count == 11
-    assert refusal.code is Code.FULL
-    assert cluster.call(1, Set("pages", "page", bytes(32_000))).done
-    assert "page" in cluster.logs[1].machine.tables["pages"].rows
+    assert cluster.call(1, Set("pages", "page", bytes(40_000))).done
+    cluster.run(0.1)
+    assert "page" in table.rows and FLOOR - 1_000 < table.memory - 40_000 < FLOOR + 1_000
 
 
 def test_an_evicting_cache_on_a_full_node_keeps_a_key_that_is_read():
