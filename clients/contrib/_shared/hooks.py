@@ -22,7 +22,7 @@ class MissingHook(RuntimeError):
         package = path.replace(":", ".").partition(".")[0]
         return (
             f"coterie cannot run a worker with this version of {package}: {path} {problem}. "
-            f"Upgrade coterie, or install the last version of {package} that worked"
+            f"Upgrade both, or install the last version of {package} that worked"
         )
 
 

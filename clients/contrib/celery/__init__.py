@@ -16,7 +16,7 @@ TRANSPORT_ALIASES["coterie"] = f"{__name__}.transport:Transport"
 BACKEND_ALIASES["coterie"] = f"{__name__}.backend:Backend"
 
 
-def _enable_worker_sync(**_: object) -> None:
+def _enable_worker_sync() -> None:
     """Celery shares revoked tasks and clocks between workers only on transports that it lists."""
     from celery.worker.consumer import Gossip, Mingle
 
@@ -43,14 +43,30 @@ def _optional_hello(send_hello: Any) -> Any:
     return send
 
 
-def _enable_recovery(sender: Any, **_: object) -> None:
-    from . import retries
-    from .worker import chord_recovery, draining, repeating
+def _prepare_worker(sender: Any, **_: object) -> None:
+    try:
+        _install(sender)
+    except Exception as error:  # Celery would log it, and run the worker all the same.
+        raise SystemExit(f"{type(error).__name__}: {error}") from error
 
-    retries.install(sender.app, spawns=getattr(sender, "pool_start_method", None) == "spawn")
-    chord_recovery.install(sender.app)
-    draining.install(sender.app)
-    repeating.install(sender.app)
+
+def _install(worker: Any) -> None:
+    from .worker import hooks
+
+    hooks.check(app := worker.app)  # first, because the modules below import private names
+
+    from . import retries
+    from .broker import bare_names
+    from .broker.fetcher import Fetcher
+    from .worker import chord_recovery, draining, repeating, revocations, starting
+
+    starting.check(app)
+    _enable_worker_sync()
+    # Each pool process needs a task to run and one to follow. Further ones can arrive late.
+    Fetcher.spare = 1 - 2 / max(2, worker.prefetch_multiplier)
+    retries.install(app, spawns=getattr(worker, "pool_start_method", None) == "spawn")
+    for feature in (chord_recovery, draining, repeating, revocations, bare_names):
+        feature.install(app)
 
 
 def _enable_recovery_in_pool(**_: object) -> None:
@@ -59,31 +75,7 @@ def _enable_recovery_in_pool(**_: object) -> None:
     retries.install_in_pool_process()
 
 
-def _enable_eta_commands(sender: Any, **_: object) -> None:
-    from .worker import revocations, scheduled
-
-    revocations.install(sender.app)
-    scheduled.install()
-
-
-def _enable_bare_names(sender: Any, **_: object) -> None:
-    from .broker import bare_names
-
-    bare_names.install(sender.app)
-
-
-def _enable_batching(sender: Any, **_: object) -> None:
-    """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
-    from .broker.fetcher import Fetcher
-
-    Fetcher.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
-
-
-worker_init.connect(_enable_worker_sync)
-worker_init.connect(_enable_batching)
-worker_init.connect(_enable_recovery)
-worker_init.connect(_enable_eta_commands)
-worker_init.connect(_enable_bare_names)
+worker_init.connect(_prepare_worker)
 worker_process_init.connect(_enable_recovery_in_pool)
 
 

@@ -22,7 +22,7 @@ from .._shared.workers.jobs import (
     Put,
     Source,
 )
-from . import threads
+from . import hooks, threads
 from .cluster import call, current, finishing, in_actor, in_worker, running, this_thread
 from .consumer import IDENTITY, Consumer, Delivery, check_numbers, number_of, seconds_until_due
 
@@ -70,6 +70,7 @@ class CoterieBroker(dramatiq.Broker):
             current.set(None)
             running.discard(args[0].job)
         elif signal == "worker_boot":
+            hooks.check()
             threads.watch(in_actor)
         elif signal == "worker_shutdown":  # Dramatiq would go on receiving until its actors end.
             for thread in list(args[0].consumers.values()):
@@ -133,6 +134,7 @@ class CoterieBroker(dramatiq.Broker):
         return lowest + min(max(priority, 0), self.max_priority)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5000) -> Consumer:
+        hooks.check()  # in case `worker_boot` is the signal that is gone
         # In an outage, Dramatiq asks again, and can stop meanwhile.
         name = q_name(queue_name)
         source = call(lambda: Source(self._site, name, COPIES, queue_name), may_wait=False)

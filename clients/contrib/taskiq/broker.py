@@ -13,6 +13,7 @@ from ...errors import CoterieError
 from .._shared.site import Site
 from .._shared.workers.jobs import Put, describe
 from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
+from . import hooks
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of, remaining_delay_s
 from .listener import Listener
@@ -94,6 +95,7 @@ class CoterieBroker(AsyncBroker):
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:
+            hooks.check()
             self.middlewares.insert(0, self._watcher)
             self.add_middlewares(DelayRemover())
         if self.is_worker_process:

@@ -15,7 +15,9 @@ DELAY_IS_GIVEN = "_delay_is_given"
 
 class Task(AsyncTaskiqDecoratedTask[Any, Any]):
     def kicker(self) -> AsyncKicker[Any, Any]:
-        return _Kicker(self.task_name, self.broker, dict(self.labels), self.return_type)
+        kicker = super().kicker()
+        kicker.__class__ = _Kicker  # It keeps whatever taskiq has given it.
+        return kicker
 
 
 class _Kicker(AsyncKicker[Any, Any]):

@@ -33,6 +33,7 @@ from ....errors import CoterieError
 from ....queues.queue import Queue
 from ....queues.views import PeekedMessage
 from ..broker.task_keys import SOON_S, is_key
+from . import scheduled
 from .eta import delayed_pages, queues_of
 
 logger = logging.getLogger("coterie.celery")
@@ -134,6 +135,9 @@ class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
             self.obj.requested.set()
 
     def start(self, parent: Any) -> None:
+        # Only now, because a program may register its own commands under these names.
+        _wrap_commands()
+        scheduled.install()
         if parent.connection.transport.driver_type == "coterie":
             self.obj = parent.coterie_sweeper = Sweeper(parent.task_consumer, state.revoked)
             self.obj.start()
@@ -157,4 +161,3 @@ def _wrap_commands() -> None:
 
 def install(app: Any) -> None:
     app.steps["consumer"].add(Revocations)
-    _wrap_commands()

@@ -10,12 +10,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from celery.concurrency import prefork, solo, thread
 from celery.exceptions import TaskRevokedError
-from celery.worker import state
+from celery.worker import state, strategy
+from celery.worker.request import Request
+from kombu import Message
 
+from ..._shared.hooks import MissingHook, require, require_use
 from ..transport import Channel
 
 
@@ -25,7 +29,11 @@ def _channel_of(request: Any) -> Channel | None:
 
 
 def _request_of(options: dict[str, Any]) -> Any:
-    return getattr(options.get("accept_callback"), "__self__", None)
+    """A pool is not told the request, but its callbacks are the request's methods."""
+    for value in options.values():
+        if isinstance(owner := getattr(value, "__self__", None), Request):
+            return owner
+    return None
 
 
 def _may_start(request: Any) -> bool:
@@ -92,7 +100,7 @@ class _Children:
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
-        self._apply = worker.pool.apply_async
+        self._apply, self._grow = worker.pool.apply_async, worker.pool.grow
         self._waiting: deque[Any] = deque()
         self._running: set[Any] = set()
         self._next: Any = None
@@ -112,6 +120,10 @@ class _Children:
         for name in ("callback", "error_callback"):
             options[name] = partial(self._on_end, request, options[name])
         return self._apply(*args, **options)
+
+    def grow(self, *args: Any, **options: Any) -> None:
+        self._grow(*args, **options)
+        self._start_waiting()
 
     def _has_free_process(self) -> bool:
         if not self._worker.pool.active:  # The worker is stopping.
@@ -143,13 +155,39 @@ class _Children:
         self._worker.hub.call_soon(self._worker.semaphore.release)
 
 
+def check(app: Any) -> None:
+    """Raise `MissingHook` unless Celery hands a task to its pool in the way that this file expects.
+
+    Otherwise tasks would start without asking, also after they have gone back to their queue.
+    """
+    require_use("celery.worker.strategy", "on_task_request", "create_request_cls")
+    require_use("celery.worker.components:Pool", "semaphore")
+    require("celery.worker.state:requests")
+    require("celery.worker.state:reserved_requests")
+    given: dict[str, Any] = {}
+    pool = SimpleNamespace(apply_async=lambda *_, **options: given.update(options))
+    task = next(iter(app.tasks.values()))
+    path = "celery.worker.request:Request.execute_using_pool"
+    try:
+        kind = strategy.create_request_cls(Request, task, pool, "", None, app=app)
+        message = Message(headers={"id": "", "task": task.name})
+        request = kind(message, app=app, task=task, body=((), {}, {}), decoded=True)
+        request.execute_using_pool(pool)
+    except Exception as error:
+        raise MissingHook(path, f"has changed ({error!r})") from error
+    for name in ("accept_callback", "callback", "error_callback"):
+        if _request_of({name: given.get(name)}) is not request:
+            raise MissingHook(path, f"no longer gives the pool its own method as {name}")
+
+
 def install(worker: Any) -> None:
     """Call this once the worker's pool has started."""
     pool, consumer = worker.pool, worker.consumer
     if pool.is_green or isinstance(pool, solo.TaskPool | thread.TaskPool):
         pool.apply_async = partial(_apply_here, pool.apply_async)
     elif isinstance(pool, prefork.TaskPool) and worker.use_eventloop:
-        pool.apply_async = _Children(worker).apply
+        children = _Children(worker)
+        pool.apply_async, pool.grow = children.apply, children.grow
     else:
         pool.apply_async = partial(_apply_elsewhere, pool.apply_async)
     consumer.on_task_request = partial(_unless_returned, consumer.on_task_request)

@@ -361,6 +361,19 @@ def test_an_autoscaled_pool_returns_the_tasks_that_it_has_no_process_for(site):
 
 
 @pytest.mark.slow
+def test_each_process_that_pool_grow_adds_starts_a_waiting_task(site):
+    site.start("worker -c 1 -n a@test --without-mingle --without-gossip")
+    site.task("hold", 1).delay()
+    until(site.runs, "the first task runs", WAIT)
+    inspect = site.app.control.inspect(["a@test"], timeout=WAIT)
+    for count in (2, 3):
+        site.task("hold", count).delay()
+        until(lambda: inspect.reserved()["a@test"], "the worker has the next task")
+        assert site.app.control.pool_grow(1, ["a@test"], reply=True, timeout=WAIT)
+        until(lambda count=count: len(site.runs()) == count, "the new process runs it", WAIT)
+
+
+@pytest.mark.slow
 def test_a_cold_shutdown_ends_cleanly_and_returns_all_tasks(site):
     for number in range(4):
         site.task("record", number, 3 * WAIT).delay()
