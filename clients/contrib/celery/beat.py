@@ -16,9 +16,11 @@ from typing import Any
 
 from celery import beat, schedules
 from celery.utils.time import maybe_make_aware
+from kombu.exceptions import OperationalError
 
 from ...errors import TRANSIENT_ERRORS, CoterieError, LockLost, SessionExpired, Timeout
 from ...locks.grant import Grant
+from .broker import beat_runs
 from .clock import LIFETIME_S, TOLERANCE_S, age
 from .cluster import cluster_at, stored_name
 
@@ -26,6 +28,7 @@ logger = logging.getLogger("coterie.celery")
 
 CAMPAIGN_S = 5.0
 RETRY_S = 1.0
+OUTAGE_ERRORS = (*TRANSIENT_ERRORS, OperationalError)
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]
@@ -47,6 +50,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._runs = cluster.cache("beat", codec="json")
         self._grant: Grant | None = None
         self._loaded = False
+        self._outage: BaseException | None = None
         self._clock_offset = float(app.now().timestamp()) - time.monotonic()
         """The wall clock minus the monotonic clock, when the last runs were set."""
         super().__init__(app, *args, **options)
@@ -62,7 +66,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return min(super().tick(*args, **options), CAMPAIGN_S)
         except Timeout:
             return 0
-        except (*TRANSIENT_ERRORS, LockLost, SessionExpired) as error:
+        except (*OUTAGE_ERRORS, LockLost, SessionExpired) as error:
             logger.warning("beat: Will retry: %s", error)
             self._loaded = False
             return RETRY_S
@@ -71,14 +75,35 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         due = super().is_due(entry)
         return (False, RETRY_S) if self._clock_has_stepped() else due
 
-    def reserve(self, entry: Any) -> Any:
-        """Record a run before it is sent, so that no later leader repeats it."""
-        entry = super().reserve(entry)
-        record = entry.last_run_at.isoformat(), entry.total_run_count
-        self._runs.set(_key(entry.name), record, ttl=LIFETIME_S)
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        """Send a run, and then record it.
+
+        After a crash in between, the next leader finds the same record and sends the run again.
+        That record names the run, so a coterie queue stores its task only once.
+        """
+        if (key := _key(entry.name)) not in self._runs:  # It was added after the election.
+            self._last_run(entry.name, entry)
+        previous, version, _ = self._runs.get_with_meta(key)
         if self._grant is not None:
             self._grant.ensure_held()
-        return entry
+        self._outage = None
+        with beat_runs.sending(f"{key} {previous} {version}"):
+            super().apply_entry(entry, producer)
+        if self._outage is not None:
+            raise self._outage
+        entry = self.schedule[entry.name]
+        record = entry.last_run_at.isoformat(), entry.total_run_count
+        # A leader that was paused must not overwrite the record of its successor.
+        if self._runs.cas(key, record, version, LIFETIME_S) is None:
+            self._loaded = False
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        try:
+            return super().apply_async(*args, **options)
+        except beat.SchedulingError as error:  # Celery only logs it, and skips the run.
+            if isinstance(error.__context__, OUTAGE_ERRORS):
+                self._outage = error.__context__
+            raise
 
     def close(self) -> None:
         grant, self._grant = self._grant, None

@@ -32,6 +32,7 @@ from ...runtime import forks
 from . import large_messages
 from .broker.arguments import QueueArguments
 from .broker.bare_names import is_made_up
+from .broker.beat_runs import dedup_id
 from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
@@ -379,6 +380,7 @@ class Channel(virtual.Channel):
             "delay": delay,
             "ttl": max(0.001, min(limits)) if limits else None,
             "priority": self._options.stored_priority(priority),
+            "dedup_id": dedup_id(message["properties"]),
         }
 
     def basic_qos(

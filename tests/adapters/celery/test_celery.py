@@ -15,12 +15,15 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery
+from celery.beat import BeatLazyFunc
 from celery.schedules import crontab
 from kombu import Queue
 
+import coterie
 from coterie.clients.contrib.celery import _optional_hello
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
+from coterie.clients.contrib.celery.transport import Channel
 from coterie.clients.contrib.celery.worker import starting
 
 from support.processes import until
@@ -188,6 +191,76 @@ def test_an_entry_added_by_a_program_starts_from_its_own_time(site):
         scheduler._load()
         minutes = [round(scheduler.schedule[name].is_due().next / 60) for name in ("later", "old")]
         assert minutes == [310, 23 * 60]
+
+
+class Crash(BaseException):
+    pass
+
+
+def raising(error):
+    def call(*_, **__):
+        raise error
+
+    return call
+
+
+@pytest.fixture
+def new_beat(site):
+    """Makes schedulers for which a daily task is due."""
+    long_ago = site.app.now().replace(year=2000)
+    entry = {"task": "sum", "schedule": 86_400, "last_run_at": long_ago}
+    site.app.conf.beat_schedule = {"x": entry}
+    return lambda: site.stack.enter_context(contextlib.closing(Scheduler(site.app)))
+
+
+@pytest.mark.parametrize("size", [1, 2**20], ids=["small", "large"])
+@pytest.mark.parametrize(
+    "step", [(Channel, "_put"), (coterie.Cache, "cas")], ids=["send", "record"]
+)
+def test_a_beats_crash_neither_skips_nor_repeats_a_run(site, new_beat, monkeypatch, step, size):
+    site.app.conf.beat_schedule["x"]["args"] = ["x" * size]
+    site.task("sum").delay()  # It declares the queue.
+    first = new_beat()
+    with monkeypatch.context() as patch, pytest.raises(Crash):
+        patch.setattr(*step, raising(Crash()))
+        first.tick()
+    first.close()
+    second = new_beat()
+    until(second.tick, "nothing is due")
+    assert (site.queue.qsize() - 1, second.schedule["x"].total_run_count) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("error", "sent"), [(coterie.Unavailable("no leader"), 1), (TypeError("a bad argument"), 0)]
+)
+def test_beat_sends_a_run_again_only_after_an_outage(site, new_beat, monkeypatch, error, sent):
+    site.app.conf.task_publish_retry = False
+    scheduler = new_beat()
+    with monkeypatch.context() as patch:
+        patch.setattr(Channel, "_put", raising(error))
+        scheduler.tick()
+    until(scheduler.tick, "nothing is due")
+    assert (site.queue.qsize(), scheduler.schedule["x"].total_run_count) == (sent, 1)
+
+
+def test_no_task_of_a_run_is_taken_for_a_copy(site, new_beat):
+    site.app.conf.beat_schedule["x"]["args"] = [BeatLazyFunc(lambda: site.task("sum").delay().id)]
+    site.app.conf.beat_schedule["y"] = site.app.conf.beat_schedule["x"]
+    scheduler = new_beat()
+    until(scheduler.tick, "nothing is due")
+    scheduler.add(name="z", task="sum", schedule=600)
+    for _ in range(2):
+        scheduler.apply_entry(scheduler.schedule["z"])
+    assert site.queue.qsize() == 6
+
+
+def test_a_paused_beat_keeps_its_successors_record(site, new_beat, monkeypatch):
+    runs = site.client.cache(f"{site.name}.celery.beat", codec="json")
+    newer = [site.app.now().isoformat(), 5]
+    scheduler = new_beat()
+    monkeypatch.setattr(scheduler, "send_task", lambda *_, **__: runs.set("x", newer))
+    until(scheduler.tick, "nothing is due")
+    assert (runs["x"], scheduler.schedule["x"].total_run_count) == (newer, 5)
 
 
 def test_a_returned_task_is_not_checked_for_its_expiry(site):

@@ -99,6 +99,24 @@ def test_each_call_fails_after_one_timeout_and_works_after_the_outage(used, sepa
             cluster_at(app.conf.broker_url).client.close()
 
 
+def test_delay_works_a_second_after_an_outage(monkeypatch):
+    # Only a probe can close the breaker.
+    monkeypatch.setattr("coterie.clients.contrib.celery.cluster.BREAKER_OPEN_S", 3600)
+    with new_cluster(1) as nodes, open_app(nodes, "back") as app:
+        cluster = cluster_at(app.conf.broker_url)
+        app.send_task("t")
+        nodes.kill(0)
+        with pytest.raises(OperationalError):
+            app.send_task("t")
+        assert cluster.breaker.is_open
+        nodes.restart(0)
+        with nodes.client() as client:
+            client.cache("back.celery.topology").get("exchanges")
+        time.sleep(1)  # the promised time
+        app.send_task("t")
+    cluster.client.close()
+
+
 @pytest.mark.parametrize("victim", range(3))
 def test_losing_one_node_raises_nothing(whole, victim, caplog):
     apps = {name: open_app(whole, f"{name}{victim}") for name in CALLS}

@@ -191,7 +191,8 @@ def test_one_beat_is_active_and_another_takes_over(site):
     sent = site.queue.qsize()
     until(lambda: site.queue.qsize() > sent + 2, "the second sends", WAIT)
     sent = site.queue.qsize()
-    assert sent <= site.client.cache(f"{site.name}.celery.beat", codec="json")["tick"][1]
+    # The last run may not be recorded yet.
+    assert sent <= site.client.cache(f"{site.name}.celery.beat", codec="json")["tick"][1] + 1
 
 
 @pytest.mark.slow
