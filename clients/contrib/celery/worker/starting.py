@@ -17,7 +17,7 @@ from celery.concurrency import prefork, solo, thread
 from celery.exceptions import TaskRevokedError
 from celery.worker import state, strategy
 from celery.worker.request import Request
-from kombu import Message
+from kombu.message import Message
 
 from ..._shared.hooks import MissingHook, require, require_use
 from ..transport import Channel
