@@ -177,6 +177,7 @@ class AsyncClient:
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
         group_concurrency: int = 1,
+        group_order: bool = True,
         max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,

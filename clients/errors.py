@@ -163,6 +163,24 @@ class StaleToken(CoterieError):
     """
 
 
+class KeyExists(CoterieError):
+    """A put with `if_exists="raise"` has stored nothing, because a message with its key waits.
+
+    Use that message, whose id is the error's `id`.
+
+    ```python
+    try:
+        queue.put(b"export", key="catalog", if_exists="raise")
+    except coterie.KeyExists as error:
+        print("it already waits as", error.id)
+    ```
+    """
+
+    @property
+    def id(self) -> str:
+        return self.detail[0]
+
+
 class StaleLease(CoterieError):
     """The message was already settled, or has been delivered again.
 
@@ -377,6 +395,7 @@ CLASSES: dict[Code, type[CoterieError]] = {
     Code.STORE_UNSURE: Indeterminate,
     Code.NO_ROOM: Busy,
     Code.UNSUPPORTED: Unsupported,
+    Code.KEY_EXISTS: KeyExists,
 }
 
 REWORDED = {

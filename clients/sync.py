@@ -255,6 +255,7 @@ class Client:
         on_full: OnFull = "reject",
         dead_retention: Duration | None = None,
         group_concurrency: int = 1,
+        group_order: bool = True,
         max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
@@ -277,6 +278,8 @@ class Client:
                 a blocked put only if the workers cannot make space for it.
             dead_retention: Seconds after which a dead letter is deleted, up to 366 days.
             group_concurrency: How many messages of one group may be leased at once.
+            group_order: With a `group_concurrency` of 1, a message that waits for a retry holds up
+                the rest of its group. False lets the others go on.
             max_rate: How many messages all workers together may get, such as "20/s" or "100/15m".
             defaults: A library's own defaults, by setting. Each applies only while no program has
                 passed that setting.

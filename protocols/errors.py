@@ -50,6 +50,7 @@ class Code(enum.IntEnum):
     STORE_UNSURE = 29  # the store behind the cache was asked, and did not answer
     NO_ROOM = 30  # replicated state is at a limit: retry with a new sequence
     UNSUPPORTED = 31  # needs a newer version (detail: of what, needed, present)
+    KEY_EXISTS = 32  # a message with the put's key waits (detail: its id)
 
 
 KINDS: dict[Code, Kind] = {
@@ -84,6 +85,7 @@ KINDS: dict[Code, Kind] = {
     Code.STORE_UNSURE: "indeterminate",
     Code.NO_ROOM: "rejected",
     Code.UNSUPPORTED: "rejected",
+    Code.KEY_EXISTS: "rejected",
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,12 +18,15 @@ from .common import (
     table,
 )
 from .queue_common import (
+    at_option,
+    check_one_name,
     echo_messages,
     existing,
     local_time,
     message_options,
     opened,
     preview,
+    selection_options,
     to_json,
 )
 from .values import Count, Seconds
@@ -31,24 +35,25 @@ if TYPE_CHECKING:
     from ..queues.schedules import Schedule
     from ..queues.views import PeekedMessage
 
-key_option = click.option("--key", help="In place of IDS, the waiting message that has this key.")
-
 
 @click.command()
 @endpoints_option
 @click.argument("name")
 @click.argument("id", required=False)
-@click.option("--key", help="In place of ID, the waiting message that has this key.")
-@click.option("--started", is_flag=True, help="With --key, also one whose delivery has begun.")
+@selection_options
+@click.option("--started", is_flag=True, help="Also find one whose delivery has begun.")
 @json_option("Print a JSON object.")
-def find(name: str, id: str | None, key: str | None, started: bool, as_json: bool) -> None:
-    """Show the message ID of the queue NAME, in any state. Exits 1 if there is none."""
-    if (id is None) == (key is None):
-        raise WrongUsage("give either the message's ID, or --key")
+def find(name: str, id: str | None, started: bool, as_json: bool, **which: Any) -> None:
+    """Show the message ID of the queue NAME, in any state. Exits 1 if there is none.
+
+    In place of ID, --key or --group shows their newest message that waits for its first delivery.
+    """
+    _check_selection("the message's ID", id is not None, **which)
     with existing(name) as queue:
-        found = queue.find(id, key=key, started=started)
-    if found is None and key is not None and not started:
-        raise Failed("no message waits for this key; --started also finds one that has begun")
+        found = queue.find(id, started=started, **which)
+    if found is None and id is None and not started:
+        by = "group" if which["key"] is None else "key"
+        raise Failed(f"no message waits for this {by}; --started also finds one that has begun")
     if found is None:
         raise Failed("there is no such message; it may have been acked, cancelled or dropped")
     if as_json:
@@ -61,13 +66,16 @@ def find(name: str, id: str | None, key: str | None, started: bool, as_json: boo
 @endpoints_option
 @click.argument("name")
 @click.option("-n", "--count", type=Count(min=1), default=10, help="Number of messages.")
+@selection_options
 @json_option("Print a JSON list.")
-def delayed(name: str, count: int, as_json: bool) -> None:
+def delayed(name: str, count: int, as_json: bool, **which: Any) -> None:
     """Show the delayed messages of the queue NAME that are due soonest."""
+    check_one_name(**which)
     seen: list[PeekedMessage] = []
     with existing(name) as queue:
         while len(seen) < count:
-            if not (page := queue.delayed(count - len(seen), after=seen[-1] if seen else None)):
+            last = seen[-1] if seen else None
+            if not (page := queue.delayed(count - len(seen), after=last, **which)):
                 break
             seen += page
     if as_json:
@@ -80,41 +88,47 @@ def delayed(name: str, count: int, as_json: bool) -> None:
 @endpoints_option
 @click.argument("name")
 @click.argument("ids", nargs=-1)
-@key_option
-def cancel(name: str, ids: tuple[str, ...], key: str | None) -> None:
+@selection_options
+@click.option("--running", is_flag=True, help="Also those that workers have. They never rerun.")
+def cancel(name: str, ids: tuple[str, ...], running: bool, **which: Any) -> None:
     """Delete the ready or delayed messages IDS of the queue NAME and print their count.
 
-    If one of IDS is neither ready nor delayed, the command deletes the others and exits 1.
+    In place of IDS, give --key or --group. If one of IDS is neither ready nor delayed, the command
+    deletes the others and exits 1.
     """
-    _check_selection(ids, key)
+    _check_selection("the messages' IDS", bool(ids), **which)
     with existing(name) as queue:
-        count = queue.cancel(ids or None, key=key)
-    _echo_count(count, ids, "a worker has it, or it is dead or gone")
+        count = queue.cancel(ids or None, running=running, **which)
+    leased = "it is cancelled already" if running else "a worker has it (add --running)"
+    _echo_count(count, ids, f"{leased}, or it is dead or gone")
 
 
 @click.command()
 @endpoints_option
 @click.argument("name")
 @click.argument("ids", nargs=-1)
-@key_option
-@click.option(
-    "--delay", type=Seconds(), required=True, metavar="S", help="Deliver S seconds from now."
-)
-def reschedule(name: str, ids: tuple[str, ...], key: str | None, delay: float) -> None:
-    """Give the ready or delayed messages IDS of the queue NAME a new delay, and print their count.
+@selection_options
+@click.option("--delay", type=Seconds(), metavar="S", help="Deliver S seconds from now.")
+@at_option
+def reschedule(
+    name: str, ids: tuple[str, ...], delay: float | None, at: datetime | None, **which: Any
+) -> None:
+    """Give the ready or delayed messages IDS of the queue NAME a new time, and print their count.
 
-    If one of IDS is neither ready nor delayed, or would expire before the new delay ends, the
-    command moves the others and exits 1.
+    In place of IDS, give --key or --group. If one of IDS is neither ready nor delayed, or would
+    expire before the new delay ends, the command moves the others and exits 1.
     """
-    _check_selection(ids, key)
+    _check_selection("the messages' IDS", bool(ids), **which)
+    if (delay is None) == (at is None):
+        raise WrongUsage("give either --delay or --at")
     with existing(name) as queue:
-        count = queue.reschedule(ids or None, key=key, delay=delay)
+        count = queue.reschedule(ids or None, delay=delay, at=at, **which)
     _echo_count(count, ids, "a worker has it, it is dead or gone, or its ttl would end first")
 
 
-def _check_selection(ids: tuple[str, ...], key: str | None) -> None:
-    if bool(ids) == (key is not None):
-        raise WrongUsage("give either the messages' IDS, or --key")
+def _check_selection(ids: str, has_ids: bool, key: str | None, group: str | None) -> None:
+    if has_ids + (key is not None) + (group is not None) != 1:
+        raise WrongUsage(f"give either {ids}, or --key, or --group")
 
 
 def _echo_count(count: int, ids: tuple[str, ...], causes: str) -> None:

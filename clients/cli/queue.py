@@ -32,12 +32,15 @@ from .jobs import JOB_COMMANDS
 from .lines import input_lines
 from .lost import lost
 from .queue_common import (
+    at_option,
+    check_one_name,
     echo_messages,
     echo_values,
     existing,
     message_options,
     no_queue,
     opened,
+    selection_options,
     to_json,
 )
 from .values import Count, Limit, Seconds
@@ -67,14 +70,15 @@ for command in (lost, *JOB_COMMANDS):
 @click.argument("body", nargs=-1, required=True)
 @click.option("--lines", is_flag=True, help="With a BODY of -, each line is a message.")
 @click.option("--delay", type=Seconds(), default=0.0, metavar="S", help="Deliver after S seconds.")
+@at_option
 @message_options
 @click.option("--dedup-id", help="Ignore repeats of this id for five minutes.")
-@click.option("--key", help="At most one message with this key waits for its first delivery.")
+@click.option("--key", help="Names the message, for --if-exists, find and cancel.")
 @click.option(
     "--if-exists",
-    type=click.Choice(["keep", "replace"]),
+    type=click.Choice(["keep", "replace", "add", "raise"]),
     default="keep",
-    help="What becomes of the waiting message that has the key.",
+    help="If a message with the key waits: keep it, replace it, add this one, or exit 1.",
 )
 def put(name: str, body: tuple[str, ...], lines: bool, **options: Any) -> None:
     """Enqueue each BODY in the queue NAME and print the ids.
@@ -128,21 +132,19 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 @click.option("-n", "--count", type=Count(min=1), default=10, help="Number of messages.")
 @click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
 @click.option("--retrying", is_flag=True, help="Show messages that failed and are not dead.")
-@click.option("--after", metavar="ID", help="With --dead, continue after this dead letter.")
+@selection_options
+@click.option("--after", metavar="ID", help="With --dead, --key or --group, continue after it.")
 @json_option("Print a JSON list.")
-def peek(
-    name: str, count: int, dead: bool, retrying: bool, after: str | None, as_json: bool
-) -> None:
+def peek(name: str, count: int, dead: bool, retrying: bool, as_json: bool, **which: Any) -> None:
     """Show the next messages of the queue NAME without receiving them."""
     if dead and retrying:
         raise WrongUsage("give either --dead or --retrying")
-    if after is not None and not dead:
-        raise WrongUsage("--after continues a listing of dead letters; add --dead")
+    check_one_name(which["key"], which["group"])
+    if which["after"] is not None and not (dead or which["key"] or which["group"]):
+        raise WrongUsage("--after continues a listing; add --dead, --key or --group")
     with existing(name) as found:
-        if dead:
-            seen = found.dead_letters(count, after=after)
-        else:
-            seen = found.retrying(count) if retrying else found.peek(count)
+        read = found.dead_letters if dead else found.retrying if retrying else found.peek
+        seen = read(count, **which)
     if as_json:
         echo_json([to_json(message) for message in seen])
     else:
@@ -258,6 +260,12 @@ def _count(text: str) -> int:
     type=Count(min=1),
     metavar="N",
     help="Jobs of one group that may run at once.",
+)
+@click.option(
+    "--group-order",
+    type=click.BOOL,
+    metavar="yes|no",
+    help="Whether a job that waits for a retry holds up its group.",
 )
 @click.option(
     "--max-rate",

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import Empty, Full, Unavailable
-from .common import F, Failed, NoQuorum, NotInTime, bytes_field, connected, table
-from .values import Seconds
+from .common import F, Failed, NoQuorum, NotInTime, WrongUsage, bytes_field, connected, table
+from .values import Seconds, Time
 
 if TYPE_CHECKING:
     from ..queues.message import Message
@@ -54,6 +54,22 @@ def no_queue(name: str, hint: str = "") -> Failed:
     return Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues{hint}")
 
 
+at_option = click.option(
+    "--at", type=Time(), help="In place of --delay, a local time such as '2030-05-01 09:00'."
+)
+
+
+def selection_options(command: F) -> F:
+    """Add the options that select messages by their key or group."""
+    key = click.option("--key", help="Select the messages that have this key.")
+    return key(click.option("--group", help="Select the messages of this group.")(command))
+
+
+def check_one_name(key: str | None, group: str | None) -> None:
+    if key is not None and group is not None:
+        raise WrongUsage("give either --key or --group")
+
+
 def message_options(command: F) -> F:
     """Add the options that a put and a schedule give to their messages."""
     options = [
@@ -89,7 +105,7 @@ def to_json(message: Message | PeekedMessage) -> dict[str, Any]:
     shown["headers"] = message.headers
     shown["deliveries"] = message.deliveries
     shown["enqueued_at"] = message.enqueued_at
-    for name in ("token", "priority", "group", "reason", "state", "due_at", "key"):
+    for name in ("token", "priority", "group", "reason", "state", "due_at", "key", "is_marked"):
         if getattr(message, name, None):
             shown[name] = getattr(message, name)
     if failure := getattr(message, "failure", None):
@@ -123,7 +139,7 @@ def echo_messages(
         "AGE": [_age(one) for one in messages],
     }
     if shows_state:
-        columns["STATE"] = [one.state for one in messages]
+        columns["STATE"] = [one.state + ", marked" * one.is_marked for one in messages]
     if any(one.due_at for one in messages):
         columns["DUE"] = [local_time(one.due_at) if one.due_at else "-" for one in messages]
     if any(one.key for one in messages):

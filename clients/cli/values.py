@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,18 @@ class Seconds(click.types.FloatParamType):
             return self._range.convert(parsing.duration(str(value)), param, ctx)
         except ValueError as error:
             self.fail(f"{value!r} {error}", param, ctx)
+
+
+class Time(click.types.StringParamType):
+    """A time in ISO 8601. Without a zone, it is this machine's local time."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return datetime.fromisoformat(parsing.clean(str(value))).astimezone()
+        except (ValueError, OverflowError):
+            self.fail(f"{value!r} is not a time such as '2030-05-01 09:00'", param, ctx)
 
 
 class Count(click.IntRange):

@@ -219,15 +219,14 @@ def _send(method: Method) -> Method:
         block: bool,
         timeout: Any,
         atomic: bool,
-        key: str = "",
-        replaces: bool = False,
+        options: tuple[Any, ...] = (),
     ) -> Any:
-        batch = atomic and not key
+        batch = atomic and not (options and len(rows) == 1)
         with _ending(_messaging_span("send", self.name, SpanKind.PRODUCER)) as span:
             if batch:
                 span.set_attribute("messaging.batch.message_count", len(rows))
             traced = _with_context(rows, span)
-            ids = await method(self, traced, block, timeout, atomic, key, replaces)
+            ids = await method(self, traced, block, timeout, atomic, options)
             if not batch:
                 span.set_attribute("messaging.message.id", str(ids[0]))
             return ids

@@ -16,13 +16,12 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from ..arguments import (
     Duration,
     check_integer,
     check_many,
-    check_seconds,
     refuse_awaitable,
     wait_of,
 )
@@ -39,7 +38,7 @@ from .inbox import Inbox
 from .job_failures import describe_failed_job, report_failed_job
 from .keeping import is_used_beyond_loop
 from .message import HOW_TO_STOP, AsyncMessage, Message
-from .requests import make_receiver
+from .requests import check_delay, make_receiver
 from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
@@ -78,6 +77,7 @@ class AsyncMessages:
         previous, reference = self._latest.get(caller), None
         try:
             if previous is not None and not previous.settled:
+                previous.skipped_at = min(previous.skipped_at, driver.now())
                 reference = previous.is_used
                 previous.is_used = partial(is_used_beyond_loop, reference)
             messages = await self._inbox.receive_next(sub, caller)
@@ -204,10 +204,12 @@ class AsyncConsumer:
         self.handler = handler
         self._messages = messages
         messages._subscription.starts_directly = True
+        messages._subscription.on_cancelled = self._cancel_jobs
         self._loop = loop
         self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency, loop.time)
         self._error: BaseException | None = None
         self._is_stopped = False
+        self._working = concurrency
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
         for task in self._tasks:
             task.add_done_callback(self._on_worker_done)
@@ -251,6 +253,15 @@ class AsyncConsumer:
     def _on_worker_done(self, task: asyncio.Task[None]) -> None:
         if not self._messages._subscription.ended and _was_interrupted(task):
             self._messages._end()
+        self._working -= 1
+        if not self._working:
+            self._messages._subscription.on_cancelled = None
+
+    def _cancel_jobs(self) -> None:
+        for job, message in self._messages._inbox.handling.items():
+            is_running = isinstance(job, asyncio.Task) and not job.cancelling()
+            if is_running and message.cancelled and not message._lease.receipt.settled:
+                cast(asyncio.Task[Any], job).cancel()
 
     async def _work(self) -> None:
         try:
@@ -282,7 +293,8 @@ class AsyncConsumer:
                 if message._is_interrupt(failure):
                     raise failure
                 hint = f" ({HOW_TO_STOP})" if isinstance(failure, SystemExit) else ""
-                self._report(describe_failed_job(message) + hint, failure)
+                if not (isinstance(failure, asyncio.CancelledError) and message.cancelled):
+                    self._report(describe_failed_job(message) + hint, failure)
             if worker.cancelling():  # The handler has swallowed the cancellation.
                 raise asyncio.CancelledError
             if limit is not None:
@@ -548,11 +560,11 @@ def _delays_of(given: RetryDelay) -> list[float]:
     if given is None:
         return []
     if isinstance(given, str) or not isinstance(given, Sequence):
-        return [check_seconds("retry_delay", given)]
+        return [check_delay("retry_delay", given)]
     check_many("retry_delay", "durations", given)
     if not given:
         raise ValueError("retry_delay needs at least one delay; max_deliveries limits the retries")
-    return [check_seconds("retry_delay", delay) for delay in given]
+    return [check_delay("retry_delay", delay) for delay in given]
 
 
 def _check(concurrency: int) -> None:

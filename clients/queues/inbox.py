@@ -10,7 +10,7 @@ from typing import Any
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
 from ...protocols.queue.messages import Delivery
-from ..codecs import Loads
+from ..codecs import Encoder
 from ..core.queues.records import Lease, Receipt, Receiver, Subscription
 from ..errors import Empty, Unavailable, unexpected
 from ..runtime.channel import Channel
@@ -28,9 +28,9 @@ class Inbox:
     """Turns leases into messages of `message_type`."""
 
     def __init__(
-        self, channel: Channel, message_type: type[BaseMessage], loads: Loads | None = None
+        self, channel: Channel, message_type: type[BaseMessage], encoder: Encoder | None = None
     ) -> None:
-        self._loads = loads
+        self._encoder = encoder
         self.channel = channel
         self._message_type = message_type
         self.caller = channel.caller if message_type is AsyncMessage else current_caller
@@ -110,7 +110,7 @@ class Inbox:
             caller = caller or self.caller()
             batch = Batch(leases) if sub is None and len(leases) > 1 else None
             for lease in leases:
-                message = self._message_type(self.channel, lease, unacked, self._loads)
+                message = self._message_type(self.channel, lease, unacked, self._encoder)
                 message._batch = batch
                 if sub is not None and sub.until_dropped:
                     lease.receipt.is_used = weakref.ref(message)

@@ -22,6 +22,7 @@ from ...protocols.queue.messages import (
     RecordedLeases,
     RecordLeases,
     Row,
+    RowOptions,
     Stored,
     StoredRange,
 )
@@ -40,13 +41,11 @@ class KeyedQueue:
         self._digest = digest
 
     async def put(
-        self, rows: tuple[Row, ...], key: str = "", replaces: bool = False
+        self, rows: tuple[Row, ...], options: tuple[RowOptions, ...] = ()
     ) -> Sequence[int]:
-        """Store all rows or none, and return their ids. The other arguments are those of `Put`."""
+        """Store all rows or none, and return their ids."""
         while rows:
-            result = await self._apply(
-                Put(self._name, rows, atomic=True, key=key, replaces=replaces)
-            )
+            result = await self._apply(Put.of(self._name, rows, options, atomic=True))
             if isinstance(result, Stored | StoredRange):
                 return result.ids
             if is_missing(result):

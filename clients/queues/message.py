@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal
+
+from msgspec.structs import replace
 
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.queue.bounds import VISIBILITY_MAX_US
@@ -19,14 +21,17 @@ from ...protocols.queue.messages import (
     REJECTED,
     RELEASE,
     UNATTENDED,
+    Retry,
     Settlement,
     clip,
 )
-from ..arguments import Duration, check_lease, check_seconds
-from ..codecs import Loads
+from ..arguments import Duration, check_lease
+from ..codecs import Encoder
 from ..core.queues.automatic import BATCH_ROWS
 from ..core.queues.records import (
     DEFAULT_SETTINGS,
+    PLUGIN,
+    RETRY,
     Lease,
     QueueState,
     Receipt,
@@ -43,6 +48,7 @@ from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
 from .jitter import with_jitter
 from .keeping import Batch, RunningBlocks
 from .refusals import carry_out, refusal
+from .requests import check_delay, make_row
 from .sharing import join_settlement
 from .signals import is_exit_by_signal
 from .start_check import MARGIN_S, StartCheck
@@ -51,6 +57,9 @@ NACK_S, NACK_MAX_S = 1.0, 60.0
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 """These do not count as a delivery. SystemExit does, or a poison message would loop forever."""
 HOW_TO_STOP = "a handler's exit fails only its message; to end the worker, call consumer.stop()"
+
+_SAME: Any = ...
+"""The default of `retry`'s body, which may be None."""
 
 CONFIRMED_MIN_US = 1_000_000
 """The shortest extension before a block. It must outlast its own response."""
@@ -67,6 +76,7 @@ class BaseMessage:
         "_batch",
         "_body",
         "_channel",
+        "_encoder",
         "_lease",
         "_loads",
         "_nack",
@@ -85,7 +95,7 @@ class BaseMessage:
         channel: Channel,
         lease: Lease,
         unacked: dict[Receipt, object],
-        loads: Loads | None = None,
+        encoder: Encoder | None = None,
     ) -> None:
         delivery = lease.delivery
         self._channel = channel
@@ -93,7 +103,8 @@ class BaseMessage:
         self._batch: Batch | None = None
         self._unacked = unacked
         self._body: Any = delivery.body
-        self._loads = loads
+        self._encoder = encoder
+        self._loads = None if encoder is None else encoder.loads
         self._worker: object = None
         """The consumer's thread or task, if the message was given to a handler."""
         self._retry_delays: Sequence[float] = ()
@@ -135,6 +146,33 @@ class BaseMessage:
         """The Unix time of the `put`, by the producer's clock."""
         return self._lease.delivery.wall_us / 1e6
 
+    @property
+    def key(self) -> str | None:
+        """The key given to `put`."""
+        return self._lease.delivery.key or None
+
+    @property
+    def group(self) -> str | None:
+        """The group given to `put`."""
+        return self._lease.delivery.group or None
+
+    @property
+    def due_at(self) -> float:
+        """The Unix time that `put`, `reschedule` or `retry` last gave it, or else `enqueued_at`."""
+        delivery = self._lease.delivery
+        return (delivery.given_due_us or delivery.wall_us) / 1e6
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether `cancel(running=True)` has reached it. The job should then stop. However it ends,
+        it does not run again."""
+        queues = self._channel.driver.plugins.get(PLUGIN)
+        return queues is not None and bool(queues.marks.is_cancelled(self._lease))
+
+    def _is_marked(self) -> bool:
+        queues = self._channel.driver.plugins.get(PLUGIN)
+        return queues is not None and bool(queues.marks.is_marked(self._lease))
+
     def __repr__(self) -> str:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
 
@@ -167,6 +205,7 @@ class BaseMessage:
 
     def _keep(self) -> None:
         """Have the client extend the lease, and those of its batch, while the block runs."""
+        self._lease.receipt.in_block = True
         if self._batch is not None:
             self._batch.running[self._lease.receipt] = None
         elif self._worker is not None or self._lease.receipt.auto_extend:
@@ -201,6 +240,31 @@ class BaseMessage:
             self._mark_settled()
         else:
             self._on_result(verb, result)
+
+    async def _retry(
+        self,
+        body: bytes,
+        delay: Duration,
+        reason: str = "",
+        *,
+        headers: Mapping[str, str] | None = None,
+        has_run: bool = True,
+    ) -> None:
+        """With `headers`, those replace the message's own."""
+        delivery, wall = self._lease.delivery, self._channel.driver.host.wall
+        row = make_row(body, delay, headers=headers, wall=wall)
+        kept = delivery.headers if headers is None else row.headers
+        request = self._request(RETRY)
+        request.retry = Retry(
+            self._lease.queue.name,
+            delivery.id,
+            delivery.token,
+            replace(row, headers=kept, wall_us=delivery.wall_us),
+            row.wall_us + row.delay_us,
+            clip(reason, CAUSE_BYTES_MAX),
+            has_run,
+        )
+        await self._settle_alone(request)
 
     async def _settle_alone(self, request: SettleRequest) -> None:
         channel, row = self._channel, request.rows[0]
@@ -344,7 +408,7 @@ class AsyncMessage(BaseMessage):
 
         It keeps 500 bytes of `reason`, which is read as "type: text".
         """
-        delay = check_seconds("delay", delay)
+        delay = check_delay("delay", delay)
         if not isinstance(reason, str):
             raise TypeError(f"reason must be a string, not {reason!r}")
         await self._settle(NACK, round(delay * 1e6), clip(reason, CAUSE_BYTES_MAX))
@@ -353,7 +417,23 @@ class AsyncMessage(BaseMessage):
     async def release(self, delay: Duration = 0.0) -> None:
         """Return the message to the queue without counting this delivery. It is redelivered after
         at least `delay` seconds."""
-        await self._settle(RELEASE, round(check_seconds("delay", delay) * 1e6))
+        await self._settle(RELEASE, round(check_delay("delay", delay) * 1e6))
+
+    @refusal
+    async def retry(self, body: Any = _SAME, delay: Duration = 0.0, *, reason: str = "") -> None:
+        """Make the same job wait again, with a new `body` if one is given. It uses up no delivery,
+        so keep a count of the attempts in the body.
+
+        With a `reason`, as for `nack`, the queue counts a failure. Raises `Full` if the nodes have
+        no room for a larger body. The message is then still yours to settle.
+        """
+        if not isinstance(reason, str):
+            raise TypeError(f"reason must be a string, not {reason!r}")
+        if body is _SAME:
+            body = self.raw
+        elif self._encoder is not None:
+            body = self._encoder.encode(body)
+        await self._retry(body, delay, reason)
 
     @refusal
     async def reject(self, reason: str = "") -> None:
@@ -370,11 +450,11 @@ class AsyncMessage(BaseMessage):
     async def may_start(self, *, wait: bool = True) -> bool:
         """Whether a job that has waited in this program may still start.
 
-        It may not if its queue is paused, its lease is lost, or it would exceed the queue's
-        `max_rate`. Then `release` the message.
+        It may not if its queue is paused, its lease is lost, it was cancelled or replaced, or it
+        would exceed the queue's `max_rate`. Then `release` the message.
         Without `wait`, the result is also False if only the cluster could tell.
         """
-        if self._lease.receipt.settled:
+        if self._lease.receipt.settled or self._is_marked():
             return False
         check = self._channel.driver.state(StartCheck)
         is_held = check.is_certain(self._lease) or (
@@ -453,6 +533,8 @@ class Message(BaseMessage):
     ack = blocking(AsyncMessage.ack, releases=True)
     nack = blocking(AsyncMessage.nack, releases=True)
     release = blocking(AsyncMessage.release, releases=True)
+    retry = blocking(AsyncMessage.retry, releases=True)
+    _retry_with = blocking(BaseMessage._retry, releases=True)
     reject = blocking(AsyncMessage.reject, releases=True)
     extend = blocking(AsyncMessage.extend, releases=True)
     may_start = blocking(AsyncMessage.may_start)

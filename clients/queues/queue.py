@@ -7,7 +7,7 @@ interrupted receive gives back whatever it leased.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from datetime import tzinfo
+from datetime import datetime, tzinfo
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar, Unpack, cast
 
@@ -18,8 +18,10 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.bounds import NAME_MAX
 from ...protocols.queue.messages import (
+    ADD,
     BLOCK,
     CHANGED_MAX,
+    RAISE,
     CancelMessages,
     CauseCounts,
     Configure,
@@ -37,6 +39,7 @@ from ...protocols.queue.messages import (
     ListSchedules,
     Peek,
     Peeked,
+    PeekMatches,
     Purge,
     PutSchedule,
     QueueSettings,
@@ -46,6 +49,7 @@ from ...protocols.queue.messages import (
     RescheduleMessages,
     ResolveByCause,
     Row,
+    RowOptions,
     Scheduled,
     ScheduleList,
     Settlement,
@@ -57,7 +61,6 @@ from ..arguments import (
     check_integer,
     check_many,
     check_name,
-    check_seconds,
     wait_of,
 )
 from ..callbacks import keywords_only
@@ -88,24 +91,28 @@ from .pausing import wait_for_workers
 from .requests import (
     IfExists,
     PutOptions,
+    check_delay,
     check_deliverable,
-    check_key,
     check_one_body,
+    due_at,
     field_of,
     library_declaration,
     make_receiver,
     make_row,
     make_rows,
+    options_of_many,
+    row_options,
     settings_of,
+    unix_time_us,
 )
 from .schedules import Schedule, describe_schedule, schedule_row
+from .selection import parse_after, parse_id, selection
 from .sharing import join_put, leave_put
 from .views import PeekedMessage, peeked, stats_dict
 
-PEEK_MAX = 1_000
+PEEK_MAX, PEEK_BYTES = 1_000, 1 << 20
 REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
-ID_MAX = 2**63 - 1
 OTHER_CAUSES = "other"
 NOT_A_CAUSE = (
     "'other' only counts the rarer causes. They get their own counts once the commoner ones are "
@@ -135,37 +142,11 @@ def passes_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
     return opened
 
 
-def _parse_id(text: str | int) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a message id") from None
-    except TypeError:
-        raise TypeError(f"a {type(text).__name__} is not a message id: pass message.id") from None
-
-
-def _parse_after(text: str | int | None) -> int:
-    after = 0 if text is None else _parse_id(text)
-    if not 0 <= after <= ID_MAX:
-        raise ValueError(f"{text!r:.100} is not a message id")
-    return after
-
-
 def _peek_count(count: int) -> int:
     asks_for_all = hasattr(count, "__float__") and count > PEEK_MAX  # such as `math.inf`
     if not asks_for_all and (count := check_integer("n", count)) < 1:
         raise ValueError("n must be 1 or more")
     return min(count, PEEK_MAX)
-
-
-def _named(call: str, ids: Iterable[str] | None, key: str | None) -> tuple[list[int], str]:
-    """Return the ids, or the key, by which a call names its messages."""
-    if (ids is None) == (key is None):
-        raise TypeError(f"{call} takes either a list of ids, or key=")
-    if ids is None:
-        return [], check_key(key)
-    check_many(call, "ids", ids)
-    return list(dict.fromkeys(map(_parse_after, map(_parse_id, ids)))), ""
 
 
 def _check_cause(cause: str, ids: list[str] | None) -> None:
@@ -227,7 +208,7 @@ class AsyncQueue(Named):
         encoder = encoder_of(codec)
         self._encode = None if codec is None else encoder.encode
         self._loads = encoder.loads
-        self._inbox = Inbox(channel, message_type, self._loads)
+        self._inbox = Inbox(channel, message_type, None if codec is None else encoder)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -239,6 +220,7 @@ class AsyncQueue(Named):
         timeout: Duration | None = None,
         *,
         delay: Duration = 0.0,
+        at: datetime | None = None,
         ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
@@ -254,6 +236,8 @@ class AsyncQueue(Named):
             block: Wait for room if the queue is full and has `on_full="block"`.
             timeout: Seconds to wait for room; None waits indefinitely.
             delay: Seconds before the message can be received. It then goes behind the ready ones.
+            at: In place of `delay`, a `datetime` with a time zone. The past means now. Either may
+                be up to 100 years away.
             ttl: Seconds after the put at which the message is dropped, even if it waits for a
                 retry. A worker that has it can still finish it, and a dead letter stays.
             priority: From -128 to 127; higher is delivered first. It orders groups by their next
@@ -261,12 +245,14 @@ class AsyncQueue(Named):
             dedup_id: Puts with the same id within five minutes enqueue one message, and return its
                 id. A queue remembers its last 100,000 ids.
             group: Messages in a group are delivered in order, one at a time, unless the queue has
-                a higher `group_concurrency`. Groups take turns.
+                a higher `group_concurrency`. Groups take turns. A delayed message joins its group
+                when it comes due.
             headers: Up to 64 string pairs, 16 KiB in total.
-            key: At most one message waits for each key. The key is free once a worker has it. A
-                released message that has never failed holds its key again.
-            if_exists: If a message with the key waits, "keep" returns its id and puts nothing.
-                "replace" deletes it, and puts this one.
+            key: Names the message, for `if_exists`, `find`, `cancel` and `reschedule`.
+            if_exists: While a message with the key waits for its first run, "keep" stores nothing
+                and returns that message's id. "raise" raises `KeyExists` instead. "replace" deletes
+                all waiting messages with the key, and lets no running one start again. "add" always
+                stores this message.
 
         Raises:
             Full: The queue, or a node that stores it, has no room.
@@ -279,31 +265,47 @@ class AsyncQueue(Named):
         if self._encode is not None:
             body = self._encode(body)
         row = make_row(body, delay, ttl, priority, dedup_id, group, headers, self._wall)
+        if at is not None:
+            row = due_at(row, at)
         if ttl is not None:
             check_deliverable(row)
-        if key is None and if_exists == "keep":
+        if key is None and at is None and if_exists == "keep":
             return str((await self._put((row,), block, timeout, False))[0])
-        key, replaces = check_key(key, if_exists), if_exists == "replace"
-        return str((await self._put((row,), block, timeout, True, key, replaces))[0])
+        options = row_options(key, if_exists, at is not None)
+        is_alone = options.if_exists == RAISE  # Its failure would stop the other callers' rows.
+        return str((await self._put((row,), block, timeout, is_alone, (options,)))[0])
 
     async def put_nowait(self, /, body: Any, **same: Unpack[PutOptions]) -> str:
         """Enqueue a message without waiting for room. Takes the options of `put`."""
         same["block"] = False
         return await self.put(body, **same)
 
-    async def put_many(self, /, bodies: Iterable[Any], **same: Unpack[PutOptions]) -> list[str]:
+    async def put_many(
+        self,
+        /,
+        bodies: Iterable[Any],
+        *,
+        keys: Iterable[str | None] | None = None,
+        **same: Unpack[PutOptions],
+    ) -> list[str]:
         """Enqueue all of the messages or none, and return their ids.
 
-        The options of `put` apply to each. A `key` raises ValueError, and so does a `dedup_id` with
-        several bodies. Raises `TooLarge` above 10,000 messages or 4 MiB.
+        `keys` has a key, or None, for each body. The other options of `put` apply to each. A
+        `dedup_id` with several bodies raises ValueError. Raises `TooLarge` above 10,000 messages or
+        4 MiB.
         """
         block, timeout = same.pop("block", True), same.pop("timeout", None)
+        if_exists = same.pop("if_exists", "keep")
+        if same.pop("key", None) is not None:
+            raise ValueError("a key identifies one message; pass keys=, with one for each body")
         check_many("put_many", "bodies", bodies)
         if self._encode is not None:
             if isinstance(bodies, Mapping):
                 raise TypeError("put_many takes a list of bodies; use put for a single one")
             bodies = map(self._encode, bodies)
-        ids = await self._put(make_rows(bodies, dict(same), self._wall), block, timeout, True)
+        rows = make_rows(bodies, dict(same), self._wall)
+        options = options_of_many(len(rows), keys, if_exists, same.get("at") is not None)
+        ids = await self._put(rows, block, timeout, True, options)
         return [str(number) for number in ids]
 
     async def get(self, block: bool = True, timeout: Duration | None = None) -> AsyncMessage:
@@ -479,70 +481,123 @@ class AsyncQueue(Named):
         await self._create()
         await self._request(Configure(self.name, None, paused), Declared)
 
-    async def peek(self, n: int = 1) -> list[PeekedMessage]:
-        """Return the next `n` messages without leasing them (at most 1,000 and 1 MiB)."""
-        return await self._peek(n, False)
+    async def peek(
+        self,
+        n: int = 1,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        after: str | None = None,
+    ) -> list[PeekedMessage]:
+        """Return the next `n` messages without leasing them (at most 1,000 and 1 MiB).
+
+        That has only the next message of each group. With `key` or `group`, it lists all of their
+        ready messages instead, in the order of their puts. To continue that, pass the last one's id
+        as `after`.
+        """
+        if key is None and group is None and after is None:
+            return await self._peek(n, False)
+        return await self._matches("ready", n, key, group, after)
 
     async def find(
         self,
         id: str | None = None,
         *,
         key: str | None = None,
+        group: str | None = None,
         started: bool = False,
         before: str | None = None,
     ) -> PeekedMessage | None:
         """Return the message with this id, in any state, or None if there is none.
 
-        `find(key=…)` returns the message with that key whose first delivery has not begun. With
-        `started`, it returns the newest with that key that is not dead. Pass that message's id as
-        `before` to get the next older one.
+        With `key` or `group`, it returns their newest message whose first delivery has not begun.
+        With `started`, it returns their newest that is not dead. Pass that message's id as `before`
+        to get the next older one.
         """
-        if (id is None) == (key is None):
-            raise TypeError("find takes either an id, or key=")
-        query = Peek(self.name, id=_parse_after(id), key=check_key(key))
-        if not (query.id or query.key):
+        if sum(one is not None for one in (id, key, group)) != 1:
+            raise TypeError("find takes either an id, key= or group=")
+        ids, key, group = selection("find", None if id is None else [id], key, group)
+        query = Peek(self.name, id=sum(ids), key=key, group=group)
+        if not (query.id or key or group):
             return None
-        query = replace(query, started=check_flag("started", started), after=_parse_after(before))
-        return next(iter(await self._peeked(query)), None)
+        query = replace(query, started=check_flag("started", started), after=parse_after(before))
+        while True:
+            page: Peeked = await self._request(query, Peeked, Peeked(()))
+            if page.messages or not page.next_delayed:
+                return next(iter(self._described(page)), None)
+            query = replace(query, after=page.next_delayed)
 
     async def delayed(
-        self, n: int = 100, *, after: PeekedMessage | str | None = None
+        self,
+        n: int = 100,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        after: PeekedMessage | str | None = None,
     ) -> list[PeekedMessage]:
-        """Return the `n` delayed messages that are due soonest (at most 1,000 and 1 MiB).
+        """Return the `n` delayed messages that are due soonest (at most 1,000 and 1 MiB), or only
+        those of a `key` or `group`.
 
         To continue, pass the last message as `after`, until the list is empty. Its id does too, but
         the list then starts again if that message is no longer delayed.
         """
         last, due_us = (after.id, after._due_us) if isinstance(after, PeekedMessage) else (after, 0)
-        query = Peek(self.name, _peek_count(n), delayed=_parse_after(last), after=due_us)
+        if key is not None or group is not None:
+            return await self._matches("delayed", n, key, group, last, due_us)
+        query = Peek(self.name, _peek_count(n), delayed=parse_after(last), after=due_us)
         return await self._peeked(replace(query, soonest=True))
 
-    async def cancel(self, ids: Iterable[str] | None = None, *, key: str | None = None) -> int:
-        """Delete the ready or delayed messages with these ids or this key, and return their count.
+    async def cancel(
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        running: bool = False,
+    ) -> int:
+        """Delete the ready and delayed messages with these ids, this key or this group, and return
+        their count. That includes those that wait for a retry. None of them starts afterwards.
 
-        That includes a message that waits for a retry. A message that is counted never starts. One
-        that a worker already has is not counted.
+        With `running`, it also counts the messages that workers have. Those never start again, and
+        their `cancelled` turns true within a second. An async handler is cancelled.
         """
-        numbers, key = _named("cancel", ids, key)
-        return await self._edit(CancelMessages(self.name, key=key), numbers)
+        numbers, key, group = selection("cancel", ids, key, group)
+        running = check_flag("running", running)
+        return await self._edit(CancelMessages(self.name, (), key, 0, group, running), numbers)
 
     async def reschedule(
-        self, ids: Iterable[str] | None = None, *, key: str | None = None, delay: Duration
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        delay: Duration | None = None,
+        at: datetime | None = None,
     ) -> int:
-        """Make the messages that `cancel` would delete due in `delay` seconds, and return their
-        count. With 0, they are ready at once.
+        """Make the ready and delayed messages that `cancel` would delete due in `delay` seconds, or
+        `at` a time. Return their count. With 0 or a past time, they are ready at once.
 
         A message keeps its id. One whose `ttl` would end first stays as it is, and is not counted.
         """
-        numbers, key = _named("reschedule", ids, key)
-        delay_us = round(check_seconds("delay", delay) * 1e6)
-        return await self._edit(RescheduleMessages(self.name, (), key, delay_us), numbers)
+        numbers, key, group = selection("reschedule", ids, key, group)
+        move = RescheduleMessages(self.name, key=key, group=group)
+        if delay is not None and at is None:
+            move = replace(move, delay_us=round(check_delay("delay", delay) * 1e6))
+        elif at is not None and delay is None:
+            move = replace(move, at_us=unix_time_us(at, self._wall.time_ns() // 1_000))
+        else:
+            raise TypeError("reschedule takes either delay= or at=")
+        return await self._edit(move, numbers)
 
     async def _edit(self, operation: CancelMessages | RescheduleMessages, ids: list[int]) -> int:
         with Progress("messages") as done:
-            for start in range(0, 1 if operation.key else len(ids), CHANGED_MAX):
+            for start in range(0, 1 if operation.key or operation.group else len(ids), CHANGED_MAX):
                 some = replace(operation, ids=tuple(ids[start : start + CHANGED_MAX]))
-                done.count += (await self._request(some, Counted, NOTHING)).count
+                counted = Counted(0, more=True)
+                while counted.more:
+                    step = replace(some, last=counted.last)
+                    counted = await self._request(step, Counted, NOTHING)
+                    done.count += counted.count
         return done.count
 
     async def schedule(
@@ -603,19 +658,37 @@ class AsyncQueue(Named):
         counted: Counted = await self._request(DeleteSchedule(self.name, name), Counted)
         return bool(counted.count)
 
-    async def dead_letters(self, n: int = 100, *, after: str | None = None) -> list[PeekedMessage]:
+    async def dead_letters(
+        self,
+        n: int = 100,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        after: str | None = None,
+    ) -> list[PeekedMessage]:
         """Return the first `n` messages that were rejected or reached `max_deliveries`, in the
-        order of their puts (at most 1,000 and 1 MiB).
+        order of their puts (at most 1,000 and 1 MiB), or only those of a `key` or `group`.
 
         To continue, pass the last one's id as `after`, until the list is empty. That message may be
         gone by then.
         """
-        return await self._peek(n, True, after=_parse_after(after))
+        if key is None and group is None:
+            return await self._peek(n, True, after=parse_after(after))
+        return await self._matches("dead", n, key, group, after)
 
-    async def retrying(self, n: int = 100) -> list[PeekedMessage]:
+    async def retrying(
+        self,
+        n: int = 100,
+        *,
+        key: str | None = None,
+        group: str | None = None,
+        after: str | None = None,
+    ) -> list[PeekedMessage]:
         """Return `n` ready, delayed or leased messages that have failed before, the latest
-        `failure` first (at most 1,000 and 1 MiB)."""
-        return await self._peek(n, False, retrying=True)
+        `failure` first (at most 1,000 and 1 MiB). `key`, `group` and `after` are as for `peek`."""
+        if key is None and group is None and after is None:
+            return await self._peek(n, False, retrying=True)
+        return await self._matches("retrying", n, key, group, after)
 
     async def dead_causes(self) -> dict[str, int]:
         """Count the dead letters by their 20 commonest causes, and the rest as "other".
@@ -640,7 +713,7 @@ class AsyncQueue(Named):
         if ids is None:
             raise TypeError("discard takes a list of ids, or a cause; purge(dead=True) deletes all")
         check_many("discard", "ids", ids)
-        return await self._apply_to_ids(Discard, [_parse_id(text) for text in ids])
+        return await self._apply_to_ids(Discard, [parse_id(text) for text in ids])
 
     async def purge(self, *, dead: bool = False) -> int:
         """Delete all ready and delayed messages and return their count. Leased messages stay.
@@ -667,7 +740,7 @@ class AsyncQueue(Named):
             return await self._resolve_by_cause(cause, discard=False)
         if ids is not None:
             check_many("redrive", "ids", ids)
-            return await self._apply_to_ids(Redrive, [_parse_id(text) for text in ids])
+            return await self._apply_to_ids(Redrive, [parse_id(text) for text in ids])
         status = await self._get_stats()
         return await self._redrive_oldest(0 if status is None else status.dead)
 
@@ -752,6 +825,7 @@ class AsyncQueue(Named):
                 dead_retention_us=retention_us,
                 idle=0,
                 group_concurrency=values["group_concurrency"],
+                group_order=values["group_order"],
                 max_rate=values["max_rate"],
             )
         return {**stats_dict(status), **await self._location()}
@@ -785,9 +859,37 @@ class AsyncQueue(Named):
         query = Peek(self.name, _peek_count(count), dead, retrying, after=after)
         return await self._peeked(query)
 
+    async def _matches(
+        self,
+        state: str,
+        count: int,
+        key: str | None,
+        group: str | None,
+        after: str | None,
+        after_due_us: int = 0,
+    ) -> list[PeekedMessage]:
+        if (key is None) == (group is None):
+            raise TypeError("give this listing either key= or group=")
+        _, key, group = selection("a listing", None, key, group)
+        query = PeekMatches(
+            self.name, state, _peek_count(count), key, group, parse_after(after), after_due_us
+        )
+        found: list[PeekedMessage] = []
+        total = 0
+        while True:  # The leader looks at a bounded number of messages for each page.
+            page: Peeked = await self._request(query, Peeked, Peeked(()))
+            found += self._described(page)
+            total += sum([len(one.body) for one in page.messages])
+            left = query.count - len(page.messages)
+            if not (page.next_delayed and left) or 2 * total > PEEK_BYTES:
+                return found
+            query = replace(query, count=left, after=page.next_delayed, after_due_us=0)
+
     async def _peeked(self, query: Peek) -> list[PeekedMessage]:
-        found = await self._request(query, Peeked, Peeked(()))
-        return [peeked(seen, self._loads, self._wall) for seen in found.messages]
+        return self._described(await self._request(query, Peeked, Peeked(())))
+
+    def _described(self, page: Peeked) -> list[PeekedMessage]:
+        return [peeked(seen, self._loads, self._wall) for seen in page.messages]
 
     async def _request(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
         """Return a result of type `kind`, or `missing` if the queue does not exist."""
@@ -802,14 +904,14 @@ class AsyncQueue(Named):
         block: bool,
         timeout: Duration | None,
         atomic: bool,
-        key: str = "",
-        replaces: bool = False,
+        options: tuple[RowOptions, ...] = (),
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
         driver = self._channel.driver
         if limit is None and not atomic and not driver.is_sync:
             future = driver.future()
-            request, place = join_put(driver, future, self.name, self._defaults, rows[0])
+            own = options[0] if options else None
+            request, place = join_put(driver, future, self.name, self._defaults, rows[0], own)
             try:
                 result = await future
             except BaseException:
@@ -823,8 +925,7 @@ class AsyncQueue(Named):
                 waits=limit != 0.0,
                 deadline=None if limit is None or not block else self._now() + limit,
                 atomic=atomic,
-                message_key=key,
-                replaces=replaces,
+                options=dict(enumerate(options)) if options else {},
             )
             result = await self._channel.request(request, True)
         if type(result) is tuple:
@@ -832,8 +933,9 @@ class AsyncQueue(Named):
         raise _put_error(self.name, request.queue.settings, result)
 
     async def _put_row(self, row: Row, block: bool = True, key: str = "") -> str:
-        """For Celery, whose messages may expire before they are due."""
-        return str((await self._put((row,), block, None, bool(key), key))[0])
+        """For Celery, whose messages may expire before they are due. The key is only a name."""
+        options = (RowOptions(key, ADD),) if key else ()
+        return str((await self._put((row,), block, None, False, options))[0])
 
     async def _may_hold(self, ids: list[int]) -> tuple[int, ...]:
         """Takes up to 1,000 ids."""
@@ -874,9 +976,9 @@ class AsyncQueue(Named):
     # For the HTTP gateway, which builds rows itself and keeps no message objects.
 
     async def _put_rows(
-        self, rows: tuple[Row, ...], key: str = "", replaces: bool = False
+        self, rows: tuple[Row, ...], options: tuple[RowOptions, ...] = ()
     ) -> list[str]:
-        ids = await self._put(rows, False, None, len(rows) > 1 or bool(key), key, replaces)
+        ids = await self._put(rows, False, None, len(rows) > 1 or bool(options), options)
         return [str(number) for number in ids]
 
     async def _receive_for_another(self, count: int, limit: float) -> list[AsyncMessage]:
@@ -965,6 +1067,9 @@ class Queue:
         keeps a message until the next one arrives, so `nack` one that you skip, with a delay. With
         `auto_extend=True`, only settling ends the renewal, as `itertools.batched` needs. With
         False, only a `with` block renews a lease.
+
+        By default the renewal also ends 30 minutes after the loop has gone on to the next message,
+        unless a `with` block has the message.
         """
         return Messages(self._impl.messages(auto_extend=auto_extend))
 

@@ -1,4 +1,4 @@
-"""Makes `nack`, `reject` and `release` count even if nobody awaits them.
+"""Makes `nack`, `reject`, `release` and `retry` count even if nobody awaits them.
 
 A handler that is not `async` cannot await. A plain coroutine would then do nothing, and the worker
 would ack the message. So the call itself leaves a note, which is carried out in place of that ack.

@@ -8,17 +8,37 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from itertools import islice
 from operator import index
 from typing import Any, Literal, TypedDict
 
-from ...protocols.queue.bounds import COUNT_MAX, is_valid_rate
-from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Declaration, Row, SomeSettings
+from msgspec.structs import replace
+
+from ...protocols.queue.bounds import COUNT_MAX, DELAY_MAX_US, is_valid_rate
+from ...protocols.queue.messages import (
+    ADD,
+    BLOCK,
+    DROP_OLDEST,
+    KEEP,
+    NO_OPTIONS,
+    RAISE,
+    REJECT,
+    REPLACE,
+    Declaration,
+    Row,
+    RowOptions,
+    SomeSettings,
+)
 from ..arguments import (
     Duration,
+    check_flag,
     check_integer,
     check_lease,
+    check_many,
     check_mapping,
     check_seconds,
+    to_seconds,
 )
 from ..core.queues.declarations import Defaults
 from ..core.queues.records import FIELDS, Receiver
@@ -26,7 +46,7 @@ from ..errors import TooLarge
 from ..runtime.host import WallClock
 
 OnFull = Literal["reject", "drop_oldest", "block"]
-IfExists = Literal["keep", "replace"]
+IfExists = Literal["keep", "replace", "add", "raise"]
 
 BODY_BYTES_MAX = 1024 * 1024
 HEADERS_MAX, HEADER_BYTES_MAX = 64, 16 * 1024
@@ -43,6 +63,9 @@ EXPIRES_UNSEEN = (
 _UNIT = re.compile("(sec|second|min|minute|hour|day)s?$")
 
 ON_FULL: dict[str, int] = {"reject": REJECT, "drop_oldest": DROP_OLDEST, "block": BLOCK}
+IF_EXISTS: dict[str, int] = {"keep": KEEP, "replace": REPLACE, "add": ADD, "raise": RAISE}
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 class PutOptions(TypedDict, total=False):
@@ -51,6 +74,7 @@ class PutOptions(TypedDict, total=False):
     block: bool
     timeout: Duration | None
     delay: Duration
+    at: datetime | None
     ttl: Duration | None
     priority: int
     dedup_id: str | None
@@ -89,6 +113,8 @@ def field_of(setting: str) -> str:
 def _setting(name: str, value: Any) -> Any:
     if name == "max_rate":
         return _rate(value)
+    if name == "group_order":
+        return check_flag(name, value)
     if name == "visibility":
         return round(check_lease(name, value) * 1e6)
     if name == "on_full":
@@ -167,9 +193,9 @@ def make_row(
     plain = ttl is None and dedup_id is None and group is None and headers is None
     if plain and not delay and not priority:
         return Row(body, wall_us=wall_us)
-    delay = check_seconds("delay", delay or 0.0)
+    delay = check_delay("delay", delay or 0.0)
     if ttl is not None:
-        ttl = check_seconds("ttl", ttl)
+        ttl = check_delay("ttl", ttl)
         if not ttl > 0:
             raise ValueError("ttl must be more than 0 seconds, or None for no expiry")
     priority = check_integer("priority", priority or 0, "use -128 to 127")
@@ -180,20 +206,49 @@ def make_row(
         round(delay * 1e6),
         0 if ttl is None else max(1, round(ttl * 1e6)),
         priority,
-        _identifier("dedup_id", dedup_id),
-        _identifier("group", group),
+        identifier("dedup_id", dedup_id),
+        identifier("group", group),
         _headers_of(headers),
         wall_us,
     )
 
 
-def check_key(key: str | None, if_exists: IfExists = "keep") -> str:
-    """Return a message's key, or "" if it has none."""
-    if if_exists not in ("keep", "replace"):
-        raise ValueError(f"if_exists must be 'keep' or 'replace', not {if_exists!r:.100}")
-    if key is None and if_exists == "replace":
-        raise ValueError("if_exists='replace' needs a key")
-    return _identifier("key", key)
+def check_delay(what: str, duration: Duration) -> float:
+    """Require a duration that a message may wait, and return the seconds."""
+    seconds = to_seconds(duration)
+    if not 0 <= seconds <= DELAY_MAX_US / 1e6:
+        raise ValueError(
+            f"{what} must be a number of seconds from 0 to 100 years, not {duration!r}"
+        )
+    return seconds
+
+
+def unix_time_us(at: datetime, now_us: int) -> int:
+    """Require a time that a message may wait for. The result is above 0."""
+    if not isinstance(at, datetime):
+        raise TypeError(f"at must be a datetime, not {at!r:.100}; a duration goes into delay=")
+    if at.utcoffset() is None:
+        raise ValueError(f"at={at} has no time zone; give it a tzinfo, such as datetime.UTC")
+    at_us = (at - _EPOCH) // timedelta(microseconds=1)
+    if at_us - now_us > DELAY_MAX_US:
+        raise ValueError(f"at must be within 100 years, not {at}")
+    return max(1, at_us)
+
+
+def due_at(row: Row, at: datetime) -> Row:
+    """Return a new row with the delay until `at`."""
+    if row.delay_us:
+        raise ValueError("give either a delay or at, not both")
+    return replace(row, delay_us=max(0, unix_time_us(at, row.wall_us) - row.wall_us))
+
+
+def row_options(key: str | None, if_exists: IfExists = "keep", is_at: bool = False) -> RowOptions:
+    if not isinstance(if_exists, str) or if_exists not in IF_EXISTS:
+        names = ", ".join(map(repr, IF_EXISTS))
+        raise ValueError(f"if_exists must be one of {names}, not {if_exists!r:.100}")
+    if key is None and if_exists != "keep":
+        raise ValueError(f"if_exists={if_exists!r} needs a key")
+    return RowOptions(identifier("key", key), IF_EXISTS[if_exists], is_at)
 
 
 def check_deliverable(row: Row) -> None:
@@ -216,15 +271,14 @@ def make_rows(
     unknown = [name for name in options if name not in PutOptions.__annotations__]
     if unknown:
         raise TypeError(f"put_many() got an unexpected keyword argument {unknown[0]!r}")
-    if check_key(options.pop("key", None), options.pop("if_exists", "keep")):
-        raise ValueError("a key identifies one message; put them one by one")
+    at = options.pop("at", None)
     rows: list[Row] = []
     size = 0
     for body in bodies:  # It may be endless.
         if rows and rows[0].dedup_id:
             raise ValueError("a dedup_id identifies one message; put them one by one")
         row = make_row(body, wall=wall, **options)
-        rows.append(row)
+        rows.append(row if at is None else due_at(row, at))
         size += len(row.body)
         for name, value in row.headers:
             size += len(name) + len(value)
@@ -238,6 +292,31 @@ def make_rows(
     return tuple(rows)
 
 
+def options_of_many(
+    count: int, keys: Iterable[str | None] | None, if_exists: IfExists, is_at: bool
+) -> tuple[RowOptions, ...]:
+    """Return the options of each of `count` rows, or nothing if none has any."""
+    if keys is None:
+        same = row_options(None, if_exists, is_at)
+        return () if same == NO_OPTIONS else (same,) * count
+    check_many("put_many", "keys", keys)
+    given = list(islice(keys, count + 1))
+    if len(given) != count:
+        raise ValueError(f"put_many needs one key, or None, for each of its {count} bodies")
+    options = [row_options(key, "keep" if key is None else if_exists, is_at) for key in given]
+    check_distinct(options)
+    return tuple(options)
+
+
+def check_distinct(options: Iterable[RowOptions]) -> None:
+    """Refuse a put that would raise `KeyExists` for a message of its own."""
+    seen: set[str] = set()
+    for one in options:
+        if one.if_exists == RAISE and one.key in seen:
+            raise ValueError(f"the key {one.key!r} is given twice, with if_exists='raise'")
+        seen.add(one.key)
+
+
 def _bytes_of(body: object) -> bytes:
     if isinstance(body, bytearray | memoryview):
         return bytes(body)
@@ -246,7 +325,8 @@ def _bytes_of(body: object) -> bytes:
     )
 
 
-def _identifier(what: str, text: str | None) -> str:
+def identifier(what: str, text: str | None) -> str:
+    """Check a key, a group or a `dedup_id`. None becomes ""."""
     if text is None:
         return ""
     if not isinstance(text, str):

@@ -13,7 +13,7 @@ from collections import deque
 from itertools import chain, repeat
 from typing import Any
 
-from ...protocols.queue.messages import Row, Settlement
+from ...protocols.queue.messages import Row, RowOptions, Settlement
 from ..core.queues.declarations import Defaults
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import PLUGIN, Lease, PutRequest, Receiver, SettleRequest, Subscription
@@ -85,19 +85,26 @@ def join_settlement(driver: Driver, future: object, lease: Lease, row: Settlemen
 
 
 def join_put(
-    driver: Driver, future: asyncio.Future[Any], name: str, defaults: Defaults, row: Row
+    driver: Driver,
+    future: asyncio.Future[Any],
+    name: str,
+    defaults: Defaults,
+    row: Row,
+    options: RowOptions | None,
 ) -> tuple[PutRequest, int]:
     """Have `future` get the outcome of a put that may wait for room without a limit.
 
     Return its request and its place there. Raises `CoterieError`.
     """
     queues: QueueClientPlugin | None = driver.plugins.get(PLUGIN)
-    if queues is not None and (put := queues.join_put(name, defaults, row)):
+    if queues is not None and (put := queues.join_put(name, defaults, row, options)):
         put.future.futures.append(future)
         driver.on_added(put)
         return put, len(put.rows) - 1
     callers = Callers(driver, future)
     put = PutRequest(key=name, defaults=defaults, rows=[row], waits=True)
+    if options is not None:
+        put.options[0] = options
     put.future, put.split = callers, callers.split
     driver.submit(put)
     return put, 0

@@ -51,7 +51,9 @@ class PeekedMessage(_PeekedFields):
 
     - `state`: "ready", "delayed", "leased" or "dead".
     - `due_at`: The Unix time at which a delayed message becomes ready, otherwise None.
-    - `key`: The key of its put. A dead letter has none.
+    - `given_due_at`: The Unix time that `put`, `reschedule` or `retry` last gave it, or None.
+    - `key`: The key of its put.
+    - `is_marked`: It is leased, but was cancelled or replaced. So it never starts again.
     - `reason`: Why it is a dead letter.
     - `failure`: The last failed delivery, or None. It has a `type`, up to 500 bytes of `text`, the
       client name of the `worker`, the Unix time `at`, and the message's `state`. The `type` is an
@@ -68,7 +70,9 @@ class PeekedMessage(_PeekedFields):
     failure: LastFailure | None = None
     state: str = "ready"
     due_at: float | None = None
+    given_due_at: float | None = None
     key: str | None = None
+    is_marked: bool = False
     _due_us: int = 0
 
 
@@ -93,7 +97,10 @@ def peeked(seen: PeekedRow, loads: Loads | None, wall: WallClock) -> PeekedMessa
         seen.reason,
     )
     message.state, message.key, message._due_us = seen.state, seen.key or None, seen.due_us
-    if seen.due_us:
+    message.given_due_at, message.is_marked = seen.given_due_us / 1e6 or None, seen.is_marked
+    if seen.due_us and seen.is_given:
+        message.due_at = message.given_due_at
+    elif seen.due_us:
         message.due_at = wall.time_ns() / 1e9 + seen.due_in_us / 1e6
     if (last := seen.failure) is not None:
         at = wall.time_ns() / 1e9 - last.age_us / 1e6
@@ -133,6 +140,7 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
         "settings": {
             **settings_dict(status.settings, status.dead_retention_us),
             "group_concurrency": status.group_concurrency,
+            "group_order": status.group_order,
             "max_rate": status.max_rate or None,
         },
         "configured": [name for name, field in FIELDS.items() if field in status.configured],

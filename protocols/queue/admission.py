@@ -13,6 +13,7 @@ from .bounds import (
     CONSUMER_MAX,
     COUNT_MAX,
     CREDITS_MAX,
+    DELAY_MAX_US,
     EVERY_MIN_US,
     HEADER_BYTES_MAX,
     HEADERS_MAX,
@@ -25,9 +26,12 @@ from .bounds import (
     is_valid_rate,
 )
 from .messages import (
+    BEGIN,
     BLOCK,
     DRAINED,
     EXTEND,
+    KEEP,
+    RAISE,
     REJECT,
     ROOM,
     CancelMessages,
@@ -45,6 +49,7 @@ from .messages import (
     ListSchedules,
     ParkConsumers,
     Peek,
+    PeekMatches,
     Purge,
     Put,
     PutSchedule,
@@ -54,6 +59,7 @@ from .messages import (
     ReportBusy,
     RescheduleMessages,
     ResolveByCause,
+    Retry,
     Row,
     Settle,
     SettleNamed,
@@ -71,7 +77,7 @@ from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
 _NO_ROWS = Failure(Code.MALFORMED, f"put 1 to {ROWS_MAX} messages at once")
 _BODY = Failure(Code.TOO_LARGE, f"a body has at most {BODY_BYTES_MAX} bytes")
 _PRIORITY = Failure(Code.MALFORMED, "a priority is from -128 to 127")
-_TIME = Failure(Code.MALFORMED, "a delay or ttl is from 0 to 366 days")
+_TIME = Failure(Code.MALFORMED, "a delay or ttl is from 0 to 100 years")
 _CAUSES = Failure(
     Code.MALFORMED, f"a cause has at most {NAME_MAX} characters, and `above` is 0 or more"
 )
@@ -83,7 +89,7 @@ _SETTLEMENTS = Failure(Code.MALFORMED, f"settle 1 to {STEP} messages at once")
 _SETTLEMENT = Failure(
     Code.MALFORMED,
     "the settlement verb must be from 0 to 5; a lease lasts from 1 ms to 12 h, a delay is at"
-    " most 366 days",
+    " most 100 years",
 )
 _SETTINGS = Failure(
     Code.MALFORMED,
@@ -101,7 +107,14 @@ _BAD_CONDITION = Failure(
     Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue"
 )
 _TAKE = Failure(Code.MALFORMED, f"take 1 to {STEP} messages; a consumer is from 0 to 2**63 - 1")
-_KEY = Failure(Code.MALFORMED, f"a key has at most {NAME_MAX} characters, and names one message")
+_KEY = Failure(
+    Code.MALFORMED, f"a key has at most {NAME_MAX} characters, and each row needs its own options"
+)
+_SELECTION = Failure(
+    Code.MALFORMED, f"select by either a key or a group, of at most {NAME_MAX} characters"
+)
+_STATE = Failure(Code.MALFORMED, "a state is ready, delayed, retrying or dead")
+_RETRY = Failure(Code.MALFORMED, "a retry changes only the body, the headers and the delay")
 _CONCURRENCY = Failure(Code.MALFORMED, "group_concurrency is 1 or more")
 _RATE = Failure(Code.MALFORMED, "max_rate is a count for a period, such as 20/s or 100/15m")
 _TIMES = Failure(
@@ -121,9 +134,14 @@ def estimate_bytes(put: Put) -> Weight | Failure:
         return BAD_NAME
     if not 1 <= len(rows) <= ROWS_MAX:
         return _NO_ROWS
-    if put.key and (len(rows) > 1 or len(put.key) > NAME_MAX):
-        return _KEY
-    total, records = len(rows) * MESSAGE_BYTES, int(bool(put.key))
+    total, records = len(rows) * MESSAGE_BYTES, 0
+    if put.key or put.options:
+        if len(put.row_options()) != len(rows):
+            return _KEY
+        for own in put.row_options():
+            if len(own.key) > NAME_MAX or not KEEP <= own.if_exists <= RAISE:
+                return _KEY
+            records += bool(own.key)
     for row in rows:
         length = len(row.body)
         if length > BODY_BYTES_MAX:
@@ -143,7 +161,9 @@ def estimate_bytes(put: Put) -> Weight | Failure:
 def _estimate_option_bytes(row: Row) -> int | Failure:
     if not -128 <= row.priority <= 127:
         return _PRIORITY
-    if not (0 <= row.delay_us <= LATER_MAX_US and 0 <= row.ttl_us <= LATER_MAX_US):
+    if not (0 <= row.delay_us <= DELAY_MAX_US and 0 <= row.ttl_us <= DELAY_MAX_US):
+        return _TIME
+    if row.delay_us and not _is_time(row.wall_us):
         return _TIME
     if len(row.group) > NAME_MAX or len(row.dedup_id) > NAME_MAX:
         return _NAMES
@@ -151,6 +171,11 @@ def _estimate_option_bytes(row: Row) -> int | Failure:
     if len(row.headers) > HEADERS_MAX or total > HEADER_BYTES_MAX:
         return _HEADERS
     return total + header_overhead(row) if row.headers else 0
+
+
+def _is_time(wall_us: int) -> bool:
+    """Whether it fits into 64 bits, also with a delay added."""
+    return abs(wall_us) < 1 << 62
 
 
 def _queue(operation: Any) -> Failure | None:
@@ -217,8 +242,8 @@ def _settle(operation: Settle) -> Failure | None:
     for row in rows:
         if row.verb:  # an ACK needs no check
             least = VISIBILITY_MIN_US if row.verb == EXTEND else 0
-            most = VISIBILITY_MAX_US if row.verb == EXTEND else LATER_MAX_US
-            if not (0 < row.verb <= 5 and least <= row.argument_us <= most):
+            most = VISIBILITY_MAX_US if row.verb == EXTEND else DELAY_MAX_US
+            if not (0 < row.verb <= BEGIN and least <= row.argument_us <= most):
                 return _SETTLEMENT
     return None
 
@@ -235,14 +260,29 @@ def _redrive(operation: Redrive) -> Failure | None:
     return _queue(operation)
 
 
+def _selection(request: CancelMessages | RescheduleMessages | Peek | PeekMatches) -> Failure | None:
+    if (request.key and request.group) or len(request.key or request.group) > NAME_MAX:
+        return _SELECTION
+    return _queue(request)
+
+
 def _edit(operation: CancelMessages | RescheduleMessages) -> Failure | None:
-    if min(operation.ids, default=0) < 0:
-        return _IDS
-    return _KEY if len(operation.key) > NAME_MAX else _queue(operation)
+    return (
+        _IDS if min(operation.ids, default=0) < 0 or operation.last < 0 else _selection(operation)
+    )
 
 
 def _reschedule(operation: RescheduleMessages) -> Failure | None:
-    return _edit(operation) if 0 <= operation.delay_us <= LATER_MAX_US else _TIME
+    is_valid = 0 <= operation.delay_us <= DELAY_MAX_US and _is_time(operation.at_us)
+    return _edit(operation) if is_valid else _TIME
+
+
+def _retry(operation: Retry) -> Failure | None:
+    row = operation.row
+    if row.ttl_us or row.priority or row.group or row.dedup_id:
+        return _RETRY
+    weight = estimate_bytes(Put(operation.queue, (row,)))
+    return weight if isinstance(weight, Failure) else None
 
 
 def _put_schedule(operation: PutSchedule) -> Failure | None:
@@ -291,7 +331,15 @@ def _check_watched(operation: WatchQueues) -> Failure | None:
 def _peek(operation: Peek) -> Failure | None:
     if min(operation.count, operation.delayed, operation.after, operation.id, operation.newest) < 0:
         return _COUNT
-    return _queue(operation)
+    return _selection(operation)
+
+
+def _peek_matches(query: PeekMatches) -> Failure | None:
+    if min(query.count, query.after, query.after_due_us) < 0:
+        return _COUNT
+    if query.state not in ("ready", "delayed", "retrying", "dead"):
+        return _STATE
+    return _selection(query) if query.key or query.group else _SELECTION
 
 
 def _check_get_stats(operation: GetStats) -> Failure | None:
@@ -327,6 +375,8 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     WatchCondition: _check_watch,
     WatchQueues: _check_watched,
     Peek: _peek,
+    PeekMatches: _peek_matches,
+    Retry: _retry,
     GetActivity: _queue,
     ReportBusy: _queue,
     GetStats: _check_get_stats,

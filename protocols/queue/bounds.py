@@ -18,7 +18,9 @@ EVERY_MIN_US = 100_000
 HOUR_US = 3_600_000_000
 VISIBILITY_MIN_US, VISIBILITY_MAX_US = 1_000, 12 * HOUR_US
 LATER_MAX_US = 366 * 24 * HOUR_US
-"""The longest delay, ttl or deduplication window."""
+"""The longest interval, retention or deduplication window."""
+DELAY_MAX_US = 100 * LATER_MAX_US
+"""The longest delay or ttl."""
 
 COUNT_MAX = 1 << 40
 CONSUMER_MAX = (1 << 63) - 1

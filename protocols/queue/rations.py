@@ -42,7 +42,7 @@ class Ration(NamedTuple):
         # Messages behind a delay do not count, or they would wait for themselves.
         if store.waiting.count - store.behind_delay < wanted:
             return None
-        return wanted - store.order.count - len(store.suspects) - store.aside.count
+        return wanted - store.heads.count - len(store.suspects) - store.aside.count
 
 
 def ration_of(

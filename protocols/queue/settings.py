@@ -44,13 +44,21 @@ def with_values(settings: QueueSettings, values: Values) -> tuple[QueueSettings,
     return replace(settings, **own), values.get("dead_retention_us", 0)
 
 
-DEFAULTS = all_values(QueueSettings(), 0) | {"group_concurrency": 1, "max_rate": ""}
+DEFAULTS = all_values(QueueSettings(), 0) | {
+    "group_concurrency": 1,
+    "max_rate": "",
+    "group_order": True,
+}
 
 
 def mask_of(passed: Iterable[str], defaults: Iterable[str]) -> int:
-    """Name these settings as `Put.expects` does."""
-    bits = [NAMES.index(name) for name in passed]
-    bits += [len(NAMES) + NAMES.index(name) for name in defaults]
+    """Name these settings as `Put.expects` does. Each 8 settings have a byte for `passed`, and
+    then one for `defaults`."""
+    bits = [
+        NAMES.index(name) // 8 * 16 + NAMES.index(name) % 8 + shift
+        for shift, names in ((0, passed), (8, defaults))
+        for name in names
+    ]
     return sum(1 << bit for bit in bits)
 
 

@@ -8,7 +8,7 @@ import pytest
 from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind, Malformed
 from coterie.nodes.engine.assembly import bus_codec
-from coterie.protocols.queue.messages import UpdateCredit
+from coterie.protocols.queue.messages import ConfigureSettings, DeclareSettings, UpdateCredit
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import label_of
 
@@ -57,6 +57,10 @@ def test_every_message_type_keeps_its_encoding():
             (encoded,) = codec.encode_request(plugin, cluster, *values)
             if isinstance(message, UpdateCredit):
                 assert encoded[HEADER_BYTES:] == with_whole_rows(frame[HEADER_BYTES:])
+            elif isinstance(message, DeclareSettings | ConfigureSettings):
+                # The release ignores further fields of the settings that these contain.
+                new, old = (msgspec.msgpack.decode(one[HEADER_BYTES:]) for one in (encoded, frame))
+                assert extends(new, old) and len(new[6][0]) == len(old[6][0]), name
             else:
                 assert encoded == frame, name
         else:

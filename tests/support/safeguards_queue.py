@@ -13,8 +13,7 @@ from coterie.protocols.queue import plugin
 from coterie.protocols.queue.delivery.producers import BlockedProducers
 from coterie.protocols.queue.messages import DONE
 from coterie.protocols.queue.quotas import Quotas
-from coterie.protocols.queue.state import snapshot
-from coterie.protocols.queue.state.queue import Queue
+from coterie.protocols.queue.state import settling, snapshot
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.replica.body_files import BodyFile
 
@@ -26,18 +25,18 @@ from support.safeguard_registry import Patch, safeguard
 )
 def a_stale_ack_is_refused(patch: Patch) -> None:
     """Whoever had a message once may acknowledge it."""
-    settle = Queue.settle
+    settle = settling.settle
 
     def lenient(self: Any, moment: Moment, rows: Any, worker: str = "") -> tuple[int, ...]:
         for row in rows:
             held = self.store.leased.get(row.id)
             if held is not None and row.verb == 0 and held.token != row.token:
                 self.store.take_leased(held)
-                self._drop_acked([held])
+                self.store.forget(held)
                 return (DONE,) * len(rows)
         return settle(self, moment, rows, worker)
 
-    patch.setattr(Queue, "settle", lenient)
+    patch.setattr(settling, "settle", lenient)
 
 
 @safeguard(

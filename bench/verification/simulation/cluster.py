@@ -12,7 +12,7 @@ from ....nodes.storage.disk import DiskFull
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
 from ....protocols.placement.messages import Labels
-from ....protocols.plugin import CONTROL, Failure, Request, Result
+from ....protocols.plugin import CONTROL, Failure, Plugin, Request, Result
 from ....protocols.records import Member
 from .checkers.raft import RaftChecker
 from .connections import Connections
@@ -52,6 +52,8 @@ class Cluster:
         network.on_heal = self.connections.heal
         self.on_response: Callable[[Request, Sequence[Result]], None] = lambda *_: None
         self.after_turn: Callable[[SimulatedNode], None] = lambda _: None
+        self.on_plugins: Callable[[Sequence[Plugin]], None] = lambda _: None
+        """Gets the plugins of a node that is about to start."""
         self.noticed = 0
         self.down_until_s = 0.0
         """No node is restarted before this time."""

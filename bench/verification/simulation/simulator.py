@@ -127,6 +127,7 @@ class Simulation:
             scenario, scheduler, cluster.nodes, cluster.store, cluster.checker.committed
         )
         cluster.on_response = self.checkers.on_response
+        cluster.on_plugins = self.checkers.job_rules.watch
         keys_from = deployment.keys_from
         self.keys = None if keys_from is None else NodeKeys(cluster, keys_from)
         raw_source = scenario.stream("operator")

@@ -18,7 +18,7 @@ import secrets
 from ...cache.cache import Cache
 from ...cache.keys import key
 from ...errors import Full
-from .._shared.workers.jobs import COPY_TTL_S, DELAY_MAX_S
+from .._shared.workers.jobs import DELAY_MAX_S
 from . import ids
 from .records import Record
 
@@ -46,7 +46,7 @@ class Claims:
     def cancel(self, record: Record) -> bool:
         """Return True if no message of the task will ever run."""
         value = _CANCELLED + secrets.token_hex(6)
-        return self._cache.add(key(record.id), value.encode(), ttl=_wait_s(record) + COPY_TTL_S)
+        return self._cache.add(key(record.id), value.encode(), ttl=_wait_s(record) + 7 * 86_400)
 
     def is_cancelled(self, task_id: str) -> bool:
         return ids.may_have_row(task_id) and self._read(task_id).startswith(_CANCELLED)

@@ -5,9 +5,7 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
-from .._shared.workers.jobs import copy_key
 from .finder import Finder, Located
-from .records import COPIES
 from .sender import put_of
 
 WAITING = ("ready", "delayed")
@@ -26,8 +24,6 @@ def cancel(finder: Finder, task_id: str) -> bool:
     if located is None or not located.queue.cancel([located.message.id]):
         return is_cancelled
     finder.store.delete(located.record.id)
-    if located.message.deliveries:
-        finder.site.cache(COPIES).delete(copy_key(located.record.queue_name, located.message))
     return True
 
 

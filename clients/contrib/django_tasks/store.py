@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ...cache.cache import Cache
 from ...cache.keys import key
 from ...errors import Full, TooLarge
-from .._shared.workers.jobs import COPY_TTL_S, DELAY_MAX_S
+from .._shared.workers.jobs import DELAY_MAX_S
 from .records import Record
 
 
@@ -90,5 +90,5 @@ class Store:
         data, ttl_s = record.encode(), self._ttl_s
         if not record.is_finished:
             data = data.ljust(record.reserved_bytes)
-            ttl_s += min(delay_s, DELAY_MAX_S) + COPY_TTL_S
+            ttl_s += min(delay_s, DELAY_MAX_S) + 7 * 86_400
         return bool(self._cache.cas(key(record.id), data, version, ttl_s))

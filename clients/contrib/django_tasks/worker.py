@@ -24,7 +24,6 @@ from .deaths import WorkerLost
 from .event_loop import SharedLoop
 from .records import Record
 from .schedules import as_run
-from .sender import put_of
 from .snooze import Snooze
 from .task_thread import TaskThread
 
@@ -153,8 +152,7 @@ class Worker:
         text = "Task %s (%s) runs again in %.1f s"
         logger.warning(text, record.id, record.path, delay_s, exc_info=error)
         self._store_wait(record, delay_s)
-        # Under the task's own key, another task that waits would take the copy's place.
-        job.retry(put_of(record, delay_s, key=record.id), describe(error))
+        job.retry(record.encode(), delay_s, describe(error))
 
     def _snooze(self, job: Job, record: Record, delay_s: float) -> None:
         record.worker_ids.pop()

@@ -15,7 +15,6 @@ from ...errors import Timeout
 from ...queues.queue import Queue
 from .._shared.site import site_at
 from .._shared.workers.jobs import (
-    DELAY_MAX_S,
     PRIORITY_MAX,
     PRIORITY_MIN,
     TEXT_CHARACTERS,
@@ -50,7 +49,6 @@ class CoterieBroker(dramatiq.Broker):
         self._site = site_at(url)
         self.url = self._site.url
         self.client = self._site.client
-        self.copies = self._site.cache(COPIES)
         super().__init__(middleware=middleware)
 
     def close(self) -> None:
@@ -114,8 +112,6 @@ class CoterieBroker(dramatiq.Broker):
             copy.options[IDENTITY] = parent.identity
         if delay is not None:
             copy.options.pop("eta", None)
-            if delay / 1000 > DELAY_MAX_S:  # A worker delays it again.
-                copy.options["eta"] = math.ceil(time.time() * 1000 + delay)
         self.emit_before("enqueue", copy, delay)
         delay_s = seconds_until_due(copy) if delay is None else delay / 1000
         put = Put.of(copy.encode(), delay_s, self._priority_of(copy))
@@ -140,7 +136,7 @@ class CoterieBroker(dramatiq.Broker):
         source = call(lambda: Source(self._site, name, COPIES, queue_name), may_wait=False)
         # A program that consumes without a worker needs no actors.
         find_actor = self.get_actor if in_worker() else lambda name: None
-        return Consumer(source, find_actor, self._priority_of, prefetch, timeout / 1000)
+        return Consumer(source, find_actor, prefetch, timeout / 1000)
 
     def flush(self, queue_name: str) -> None:
         """Delete the ready, delayed and dead messages. Those that workers hold stay."""

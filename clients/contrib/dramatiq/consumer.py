@@ -14,7 +14,7 @@ import dramatiq
 from dramatiq.middleware import SkipMessage
 
 from .._shared.workers.intake import Intake
-from .._shared.workers.jobs import Job, Put, Source, describe
+from .._shared.workers.jobs import DELAY_MAX_S, Job, Put, Source, describe
 
 IDENTITY = "coterie_identity"
 """The option by which a retry or a pipeline's next step counts as the same member of a group."""
@@ -88,7 +88,6 @@ class Consumer(dramatiq.Consumer):
         self,
         source: Source,
         find_actor: Callable[[str], object],
-        priority_of: Callable[[dramatiq.Message[Any]], float],
         prefetch: int,
         timeout_s: float,
     ) -> None:
@@ -96,7 +95,6 @@ class Consumer(dramatiq.Consumer):
         self._intake = Intake(source, starts_directly=not is_main)
         self._name = source.label
         self._find_actor = find_actor
-        self._priority_of = priority_of
         self._timeout_s = timeout_s
         self._long_wait: futures.Future[int] | None = None
         self._unstarted: dict[Job, Delivery] = {}
@@ -143,9 +141,11 @@ class Consumer(dramatiq.Consumer):
             return None
         if number_of(message, "eta"):  # Dramatiq would hold it until then, in place of other jobs.
             if (delay_s := seconds_until_due(message)) > 0:
-                job.retry(Put.of(job.body, delay_s, self._priority_of(message)))
+                job.release(min(delay_s, DELAY_MAX_S))
                 return None
             del message.options["eta"]
+        if job.is_redriven:
+            message.options.pop("retries", None)
         # The worker finds the consumer by this name.
         return message if message.queue_name == self._name else message.copy(queue_name=self._name)
 
@@ -161,7 +161,7 @@ class Consumer(dramatiq.Consumer):
         if message.failed:
             job.reject(message.failure or "a middleware failed the message", retry)
         elif retry:
-            job.retry(retry, message.failure)
+            job.retry(retry.body, retry.delay_s, message.failure)
         else:
             job.ack()
 

@@ -15,8 +15,9 @@ from .._shared.workers.jobs import Put, describe
 from .._shared.workers.waiting import ROOM_WAIT_S, Patience, in_thread
 from . import hooks
 from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
-from .labels import delay_of, priority_of, remaining_delay_s
+from .labels import delay_of, priority_of
 from .listener import Listener
+from .migration.long_delays import remaining_delay_s
 from .retries import DelayRemover
 from .tasks import DELAY_IS_GIVEN, Task
 

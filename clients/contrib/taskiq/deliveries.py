@@ -1,7 +1,8 @@
 """Settles each job by what became of its task.
 
 taskiq acks a task that has failed, and retries by sending a copy. The queue would count both as
-successes. So a middleware watches each task: a failure becomes a dead letter, and a retry a nack.
+successes. So a middleware watches each task: a failure becomes a dead letter, and a retry
+changes the job's body.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class Delivery:
             return None
         self.is_settled = True
         if self.retry:
-            return partial(job.retry, self.retry, self.failure)
+            return partial(job.retry, self.retry.body, self.retry.delay_s, self.failure)
         # A middleware that retries through a schedule source leaves `NoResultError`.
         if self.failure and result and not isinstance(result.error, NoResultError):
             return partial(job.reject, self.failure)
@@ -134,6 +135,8 @@ class Watcher(TaskiqMiddleware):
             if not await delivery.listener.may_start(delivery.job):
                 delivery.give_back()
                 raise asyncio.CancelledError  # taskiq has no other way to skip a task
+            if delivery.job.is_redriven:
+                message.labels.pop("_retries", None)
             self._check_in_thread(delivery, message.task_name)
         return message
 

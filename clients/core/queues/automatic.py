@@ -8,6 +8,7 @@ and verb, and few batches are in flight, so a long outage costs no more than a s
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -20,6 +21,7 @@ from ....protocols.queue.messages import (
     NACK,
     REJECTED,
     RELEASE,
+    Retry,
     Settle,
     Settled,
     Settlement,
@@ -60,11 +62,25 @@ class AutomaticSettlements:
         """These wait for `_retry_timer`."""
         self._retry_timer = RetryTimer()
         self._stale: dict[QueueState, None] = {}
+        self._retries: list[tuple[QueueState, Retry]] = []
+        """These wait for `_retry_timer` too."""
 
     def add(self, receipt: Receipt, verb: int, argument_us: int = 0, reason: str = "") -> None:
         row = Settlement(receipt.id, receipt.token, verb, argument_us, reason)
         receipt.queue.automatic[receipt.token, verb] = receipt, row
         self._ready[receipt.queue] = None
+
+    def add_retry(self, queue: QueueState, retry: Retry) -> None:
+        self._retries.append((queue, retry))
+
+    def _send_retries(self, now: float) -> None:
+        def on_response(queue: QueueState, retry: Retry, call: Call) -> None:
+            if is_transient(call.result):
+                self.add_retry(queue, retry)
+
+        retries, self._retries = self._retries, []
+        for queue, retry in retries:
+            self._registry.send(queue, retry, partial(on_response, queue, retry), now, waits=True)
 
     def begin(self, queue: QueueState, leases: Iterable[Lease]) -> None:
         """Report the start of the messages whose delivery does not count yet."""
@@ -89,7 +105,7 @@ class AutomaticSettlements:
         return queues
 
     def deadline(self) -> float | None:
-        if not self._failed:
+        if not (self._failed or self._retries):
             return None
         return LONG_AGO if self._retry_timer.at == NEVER else self._retry_timer.at
 
@@ -97,11 +113,12 @@ class AutomaticSettlements:
         if self._retry_timer.expire(now):
             self._ready.update(self._failed)
             self._failed = {}
+            self._send_retries(now)
         if self._ready:
             queues, self._ready = self._ready, {}
             for queue in queues:
                 self.send_ready(queue, now)
-        if self._failed:
+        if self._failed or self._retries:
             self._retry_timer.start(SETTLEMENT, None, now)
 
     def send_ready(self, queue: QueueState, now: float) -> None:
@@ -130,6 +147,7 @@ class AutomaticSettlements:
         queues = {**self._ready, **self._failed}
         self._ready, self._failed = {}, {}
         self._retry_timer.reset()
+        self._send_retries(now)
         queues.update(dict.fromkeys(self._registry.queues.values()))
         for queue in queues:
             self._send(queue, list(queue.automatic), now)

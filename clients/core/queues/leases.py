@@ -24,6 +24,10 @@ FIRST_EXTENSION_S = 0.25
 """A begun report restarts the lease for a time that the client is not told. The first extension
 follows within this time."""
 
+SKIPPED_MAX_S = 1_800.0
+"""How long a message is extended after its loop has moved on, unless a `with` block has it. The
+program may keep it only by accident, as in a stored traceback."""
+
 STEP = 2_000
 """Leases handled per turn, so that holding many does not stall the client."""
 
@@ -94,7 +98,14 @@ class LeaseExtender:
                 self._on_due(receipt, now)
 
     def _on_due(self, receipt: Receipt, now: float) -> None:
-        if not receipt.is_used():
+        is_forgotten = now > receipt.skipped_at + SKIPPED_MAX_S and not receipt.in_block
+        if is_forgotten and receipt.is_used():
+            self._registry.warn(
+                f"message {receipt.id} of {receipt.queue.name!r} is still unsettled"
+                f" {SKIPPED_MAX_S / 60:g} minutes after its loop went on, so its lease now ends;"
+                " settle it, or work on it inside `with message`"
+            )
+        if is_forgotten or not receipt.is_used():
             receipt.auto_extend, receipt.extend_at = False, NEVER
             return
         self._extend_at([receipt], now + _visibility(receipt.queue) / 3)

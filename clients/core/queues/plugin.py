@@ -39,6 +39,7 @@ from .automatic import AutomaticSettlements
 from .declarations import PassedSettings
 from .flow_control import FlowControl
 from .leases import LeaseExtender
+from .marks import Marks
 from .puts import Puts
 from .receivers import Receivers
 from .records import (
@@ -56,6 +57,7 @@ from .records import (
     Subscription,
     Unsubscribe,
     is_denied,
+    put_operation,
 )
 from .registry import QueueRegistry
 from .selecting.selectors import Selectors
@@ -92,6 +94,7 @@ class QueueClientPlugin(ClientPlugin):
             automatic,
             self._selectors.on_exhausted,
         )
+        self.marks = Marks(self._streams, automatic)
         self._closing = False
         # For callers that share a request.
         self.join_put = self._puts.join
@@ -153,10 +156,10 @@ class QueueClientPlugin(ClientPlugin):
         if type(request) is PutRequest and request.rows:
             if not queue.is_declared_with(request.defaults):
                 return None
-            return request.operation_for(queue, tuple(request.rows))
+            return put_operation(queue, (request,))
         if type(request) is Receiver and queue.is_declared_with(request.defaults):
             return self._takes.prepare(request, queue)
-        if type(request) is SettleRequest and len(request.rows) == 1:
+        if type(request) is SettleRequest and len(request.rows) == 1 and request.retry is None:
             lease = request.leases[0]
             # The extension schedule must learn of an extend.
             if lease is not None and lease.queue is queue and request.rows[0].verb != EXTEND:
@@ -227,6 +230,8 @@ class QueueClientPlugin(ClientPlugin):
             subscription.client, subscription.stream = self._registry.core.client, None
         if subscription.stream is None and not subscription.ended:
             subscription.stream = self._streams.open(queue, subscription)
+            if subscription.on_cancelled is not None:
+                self.marks.watch(subscription)
         return subscription.stream or NO_STREAM
 
     def _unsubscribe(self, request: Unsubscribe, now: float) -> None:
@@ -297,7 +302,9 @@ class QueueClientPlugin(ClientPlugin):
             self._flow.on_denied(group, sent_at)
 
     def on_notification(self, notification: Notification, now: float) -> None:
-        if type(notification) is Delivered:
+        if type(notification) is Delivered and (notification.cancelled or notification.replaced):
+            self.marks.on_notification(notification)
+        elif type(notification) is Delivered:
             if not notification.deleted:
                 self._registry.on_delivered(notification.queue, notification.declared)
             self._flow.on_notification(notification, now)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain
 from operator import attrgetter
 from typing import Any
 
@@ -26,12 +25,13 @@ from ....protocols.queue.messages import (
     QueueSettings,
     QueueStatsList,
     Row,
+    RowOptions,
     Stored,
 )
 from ...errors import Busy, CoterieError, Unavailable
 from ..records import Call
 from .declarations import Defaults
-from .records import PutRequest, QueueState, is_missing
+from .records import PutRequest, QueueState, is_missing, put_operation
 from .registry import QueueRegistry
 from .waits import QueueWaits
 
@@ -133,7 +133,9 @@ class Puts:
             queue.unsent_puts.append(put)
             self._pending[queue.name] = queue
 
-    def join(self, name: str, defaults: Defaults, row: Row) -> PutRequest | None:
+    def join(
+        self, name: str, defaults: Defaults, row: Row, options: RowOptions | None
+    ) -> PutRequest | None:
         """Add a row to the queue's last unsent put, if that is shared and has room."""
         queue = self._pending.get(name)
         if queue is None or queue.blocked or not queue.unsent_puts:
@@ -145,6 +147,8 @@ class Puts:
             return None
         if self._bytes + size > BYTES_MAX:
             return None
+        if options is not None:
+            put.options[len(put.rows)] = options
         put.rows.append(row)
         put.size += size
         self._bytes += size
@@ -158,7 +162,14 @@ class Puts:
         if split is not None and len(put.rows) > 1 and not put.completed:
             futures = [*[split(1) for _ in put.rows[1:]], put.future]
             put.singles = [
-                replace(put, rows=[row], size=size_of((row,)), future=future, number=put.number + n)
+                replace(
+                    put,
+                    rows=[row],
+                    options={0: put.options[n]} if n in put.options else {},
+                    size=size_of((row,)),
+                    future=future,
+                    number=put.number + n,
+                )
                 for n, (row, future) in enumerate(zip(put.rows, futures, strict=True))
             ]
             if not put.sent:
@@ -278,12 +289,11 @@ class Puts:
             self._send(queue, batch, now)
 
     def _send(self, queue: QueueState, batch: list[PutRequest], now: float) -> None:
-        rows = tuple(chain.from_iterable([put.rows for put in batch]))
         for put in batch:
             put.sent = True
             queue.put_bytes += put.size
         self._in_flight += not batch[0].atomic
-        operation = batch[0].operation_for(queue, rows)
+        operation = put_operation(queue, batch)
         self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
 
     def _on_response(self, batch: list[PutRequest], call: Call) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from itertools import chain, repeat
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -15,11 +16,14 @@ from ....protocols.plugin import Failure, GroupId, Message, Query
 from ....protocols.queue.messages import (
     BLOCK,
     DROP_OLDEST,
+    NO_OPTIONS,
     Declaration,
     Delivery,
     Put,
     QueueSettings,
+    Retry,
     Row,
+    RowOptions,
     Settlement,
     SomeSettings,
     Take,
@@ -34,6 +38,9 @@ from .states import CLOSED, CURRENT, POLLING, DeliveryState, StreamState
 
 PLUGIN = "queue"
 ON_FULL = {BLOCK: "block", DROP_OLDEST: "drop_oldest"}
+
+RETRY = -1
+"""The verb of the `Settlement` that stands for a `Retry` within the client."""
 
 
 class QueueState(msgspec.Struct, eq=False):
@@ -144,6 +151,7 @@ FIELDS = {
     "dead_retention": "dead_retention_us",
     "group_concurrency": "group_concurrency",
     "max_rate": "max_rate",
+    "group_order": "group_order",
 }
 """The field of `SomeSettings` for each keyword of `Client.queue`."""
 
@@ -160,6 +168,7 @@ class FullSettings(QueueSettings, frozen=True):
     given: tuple[str, ...] = ()
     group_concurrency: int = 1
     max_rate: str = ""
+    group_order: bool = True
 
     @classmethod
     def of(cls, defaults: Defaults) -> FullSettings:
@@ -212,7 +221,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     - `blocked`: waiting for space. `unblocked`: being retried after that.
     - `ticket`: its place among all producers, which it keeps if that retry is refused.
     - `redeclared`: how often the queue was recreated for it.
-    - `message_key`, `replaces`: as in `Put`. Such a request is `atomic`.
+    - `options`: those of the rows that have any, by their place.
     - `number`: submission order, which retries preserve.
     """
 
@@ -230,20 +239,23 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     ticket: int = 0
     redeclared: int = 0
     number: int = 0
-    message_key: str = ""
-    replaces: bool = False
+    options: dict[int, RowOptions] = msgspec.field(default_factory=dict)
 
     @property
     def callers(self) -> int:
         return 1 if self.atomic else len(self.rows)
 
-    def operation_for(self, queue: QueueState, rows: tuple[Row, ...]) -> Put:
-        """The operation for its own rows, or for those of a batch that it begins."""
-        return Put(queue.name, rows, self.atomic, queue.expects, self.message_key, self.replaces)
+
+def put_operation(queue: QueueState, batch: Sequence[PutRequest]) -> Put:
+    rows = tuple(chain.from_iterable([put.rows for put in batch]))
+    if not any(map(attrgetter("options"), batch)):
+        return Put(queue.name, rows, batch[0].atomic, queue.expects)
+    options = [put.options.get(n, NO_OPTIONS) for put in batch for n in range(len(put.rows))]
+    return Put.of(queue.name, rows, tuple(options), batch[0].atomic, queue.expects)
 
 
 class SettleRequest(QueueRequest, eq=False, kw_only=True):
-    """Up to `BATCH_ROWS` acks, nacks, releases and rejects, or one extend.
+    """Up to `BATCH_ROWS` acks, nacks, releases and rejects, or one extend, or one `retry`.
 
     Its result is the outcome that all rows share, or else a list with that of each row. The outcome
     of a success is None. Without a `future`, no outcome is reported.
@@ -259,6 +271,7 @@ class SettleRequest(QueueRequest, eq=False, kw_only=True):
     leases: list[Lease | None]
     is_shared: bool = False
     refused: Sequence[object] = ()
+    retry: Retry | None = None
 
 
 class JoinRequest(QueueRequest, eq=False, kw_only=True):
@@ -274,6 +287,7 @@ class Receipt(msgspec.Struct, eq=False):
     - `retried`: the verb of a settlement that goes on in the background. The program may repeat it.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `is_used`: returns a false value once the program has dropped the message.
+    - `skipped_at`: when its loop went on to the next message. That does not count `in_block`.
     - `is_begun`: the leader has confirmed the report of its start, so it cannot be recalled.
     - `extended_until`: the lease lasts at least until then, by the last confirmed extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
@@ -295,6 +309,8 @@ class Receipt(msgspec.Struct, eq=False):
     is_begun: bool = False
     extended_until: float = LONG_AGO
     admitted_at: float = LONG_AGO
+    skipped_at: float = NEVER
+    in_block: bool = False
     is_used: Callable[[], object] = lambda: True
     refusal: Callable[[Any], Any] | None = None
 
@@ -378,6 +394,8 @@ class Subscription(msgspec.Struct, eq=False):
     """Its receivers are workers, which may take a message from the buffer themselves."""
     until_dropped: bool = False
     """A lease's extensions also end once nothing refers to its message."""
+    on_cancelled: Callable[[], None] | None = None
+    """Called while a lease of this client in its queue is cancelled."""
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):

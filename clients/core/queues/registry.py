@@ -31,7 +31,7 @@ class QueueRegistry:
 
     def __init__(self, core: Core, warn: Callable[[str], None]) -> None:
         self.core = core
-        self._warn = warn
+        self.warn = warn
         self.queues: dict[str, QueueState] = {}
         self._recreated: dict[QueueState, None] = {}
         self._declared: list[QueueState] = []
@@ -144,7 +144,7 @@ class QueueRegistry:
         queue.settings = stored.settings
         warning = outranked_warning(queue, stored.outranking)
         if warning and warning != queue.warning:
-            self._warn(warning)
+            self.warn(warning)
         queue.warning = warning
 
     def finish(self, request: Call, result: object) -> None:

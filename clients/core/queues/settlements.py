@@ -1,5 +1,6 @@
 """Batches each turn's settlements (ack, nack, release, reject, extend) per queue.
 
+A retry has an operation of its own.
 Each caller gets the outcome of its own message. A settlement that fails for want of a cluster
 continues as an automatic one, and the message can then be settled in no other way.
 """
@@ -13,7 +14,7 @@ from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import BEGIN, DONE, EXTEND, Settle, Settled, Settlement
+from ....protocols.queue.messages import BEGIN, DONE, EXTEND, Retry, Settle, Settled, Settlement
 from ...errors import Busy, Indeterminate, Unavailable, unexpected
 from ..policy import LONG_AGO
 from ..records import Call
@@ -86,6 +87,7 @@ class Settlements:
     def __init__(self, registry: QueueRegistry, automatic: AutomaticSettlements) -> None:
         self._registry = registry
         self._pending: dict[str, QueueState] = {}
+        self._retries: list[SettleRequest] = []
         self._automatic = automatic
         self._count = 0
 
@@ -103,6 +105,9 @@ class Settlements:
             self._finish(request, [])
             return
         self._count += len(request.rows)
+        if request.retry is not None:
+            self._retries.append(request)
+            return
         queue.settlements.append(request)
         self._pending[queue.name] = queue
 
@@ -124,6 +129,10 @@ class Settlements:
         self._send(request.queue, _starts_of(request), [request], now)
 
     def flush(self, now: float) -> None:
+        while self._retries:
+            request = self._retries.pop(0)
+            self._automatic.send_ahead(request.queue, [request.rows[0].token], now)
+            self._send(request.queue, [], [request], now)
         if self._pending:
             queues, self._pending = self._pending, {}
             for queue in queues.values():
@@ -145,8 +154,8 @@ class Settlements:
         queue.automatic_in_flight += bool(automatic)
         rows = _rows_of(requests)
         done = partial(self._on_response, automatic, requests, len(rows))
-        operation = Settle(queue.name, (*[row for _, row in automatic], *rows))
-        self._registry.send(queue, operation, done, now)
+        settle = Settle(queue.name, (*[row for _, row in automatic], *rows))
+        self._registry.send(queue, requests[0].retry or settle, done, now)
 
     def _on_response(
         self, automatic: Batch, requests: list[SettleRequest], count: int, call: Call
@@ -174,9 +183,11 @@ class Settlements:
 
     def _failures(self, request: SettleRequest, cause: object, start: int = 0) -> list[object]:
         pairs = zip(request.rows[start:], request.leases[start:], strict=True)
-        return [self._on_failure(row, lease, cause) for row, lease in pairs]
+        return [self._on_failure(row, lease, cause, request.retry) for row, lease in pairs]
 
-    def _on_failure(self, row: Settlement, lease: Lease | None, result: object) -> object:
+    def _on_failure(
+        self, row: Settlement, lease: Lease | None, result: object, retry: Retry | None
+    ) -> object:
         """Handle a settlement that was not confirmed, and return the result for its caller."""
         if lease is None:
             return result
@@ -184,12 +195,17 @@ class Settlements:
         if row.verb == EXTEND:
             receipt.requested_until = LONG_AGO
             return result
+        if type(result) is Failure and result.code is Code.FULL:
+            return result  # The program may still settle it in another way.
         receipt.auto_extend = False  # the program has finished with the message
         if not is_transient(result):
             return result
         if receipt.retried is None:
             receipt.settled, receipt.retried = True, row.verb
-            self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
+            if retry is None:
+                self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
+            else:
+                self._automatic.add_retry(receipt.queue, retry)
         cause = unexpected(result)
         kind = _RETRYING.get(type(cause), Indeterminate)
         return kind(f"settling the message is still being retried: {cause}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -17,7 +18,8 @@ from ..routes.queries import Limit, Named
 from .previews import PREVIEW_BYTES, preview
 
 PEEK_MAX = 1_000
-_SELECTORS = ("dead", "retrying", "delayed", "id", "key")
+_STATES = ("ready", "dead", "retrying", "delayed")
+_NAMES = ("id", "key", "group")
 
 
 class MessageQuery(Named):
@@ -32,6 +34,8 @@ class MessageQuery(Named):
     id: str | UnsetType = UNSET
     key: str | UnsetType = UNSET
     started: bool = False
+    group: str | UnsetType = UNSET
+    ready: bool = False
 
 
 class MessageFailure(msgspec.Struct):
@@ -48,6 +52,7 @@ class MessageRow(msgspec.Struct):
     """`body` is the first 2 KiB of `size` bytes, or all with `full`, in base64 if `binary`.
 
     `state` is "ready", "delayed", "leased" or "dead". A delay ends at the Unix time `due_at`.
+    A leased message that `is_marked` was cancelled or replaced, and never starts again.
     """
 
     id: str
@@ -64,11 +69,12 @@ class MessageRow(msgspec.Struct):
     key: str | None
     group: str | None
     priority: int
+    is_marked: bool
 
 
 class MessagePage(msgspec.Struct):
-    """`offset` and `more` cover only 1,000 messages, or 1 MiB. If further dead letters or delayed
-    messages follow the page, `next` is the `after` that lists them."""
+    """`offset` and `more` cover only 1,000 messages, or 1 MiB. If further dead letters, delayed
+    messages or those of a key or group follow the page, `next` is the `after` that lists them."""
 
     items: list[MessageRow]
     more: bool
@@ -78,8 +84,10 @@ class MessagePage(msgspec.Struct):
 async def read_messages(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     """Return the page that the query asks for. Raises `HttpError` if it contradicts itself."""
     _check(query)
-    if query.id is not UNSET or query.key is not UNSET:
+    if query.id is not UNSET or query.started or (query.key is not UNSET and not _state(query)):
         return await _one(queue, query)
+    if query.key is not UNSET or query.group is not UNSET:
+        return await _matches(queue, query)
     if query.delayed:
         return await _soonest(queue, query)
     if query.newest:
@@ -90,36 +98,64 @@ async def read_messages(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     return _page(await read(_count(query) + 1), query)
 
 
+def _state(query: MessageQuery) -> str:
+    return next((name for name in _STATES if getattr(query, name)), "")
+
+
 def _check(query: MessageQuery) -> None:
-    given = [name for name in _SELECTORS if getattr(query, name) not in (False, UNSET)]
-    if len(given) > 1:
-        problem = f"give either `{given[0]}` or `{given[1]}`, not both"
-    elif query.after is not UNSET and not (query.dead or query.delayed):
+    states = [name for name in (*_STATES, "started") if getattr(query, name)]
+    names = [name for name in _NAMES if getattr(query, name) is not UNSET]
+    is_selected = "group" in names or bool("key" in names and _state(query))
+    if query.started and not {"key", "group"}.intersection(names):
+        problem = "`started` widens the search for a key or a group; add `key`"
+    elif len(both := max(names, states + ["id"] * ("id" in names), key=len)) > 1:
+        problem = f"give either `{both[0]}` or `{both[1]}`, not both"
+    elif query.after is not UNSET and not (query.dead or query.delayed or is_selected):
         problem = "`after` continues a listing; add `dead=true` or `delayed=true`"
-    elif query.newest and not query.dead:
-        problem = "`newest` orders dead letters; add `dead=true`"
-    elif query.started and query.key is UNSET:
-        problem = "`started` widens the search for a key; add `key`"
+    elif query.newest and (names or not query.dead):
+        problem = "`newest` orders all dead letters; add `dead=true`, and no `key` or `group`"
     else:
         return
     raise HttpError(400, "BadRequest", problem)
+
+
+def _names(query: MessageQuery) -> tuple[str | None, str | None]:
+    key, group = query.key, query.group
+    return key if isinstance(key, str) else None, group if isinstance(group, str) else None
 
 
 async def _one(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     if isinstance(query.id, str):
         found = await queue.find(str(operation_number(query.id, "message id")))
     else:
+        key, group = _names(query)
         with as_bad_request():
-            found = await queue.find(key=query.key or "", started=query.started)
+            found = await queue.find(key=key, group=group, started=query.started)
     return _page([found] if found else [], query)
+
+
+async def _matches(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
+    """List the messages of a key or a group. The cursor is as for `_soonest`."""
+    read = partial(queue._matches, _state(query) or "ready")
+    due_us, last = _cursor(query)
+    with as_bad_request():
+        found = await read(_count(query), *_names(query), str(last), due_us)
+    page = _page(found, query)
+    if found and await read(1, *_names(query), found[-1].id, found[-1]._due_us):
+        page.more, page.next = True, f"{found[-1]._due_us}-{found[-1].id}"
+    return page
+
+
+def _cursor(query: MessageQuery) -> tuple[int, int]:
+    cursor = re.fullmatch(r"([0-9]{1,18})-([0-9]{1,18})", _after(query, "0-0"))
+    if cursor is None:
+        raise HttpError(400, "BadRequest", "`after` must be the `next` of an earlier page")
+    return int(cursor[1]), int(cursor[2])
 
 
 async def _soonest(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     """The cursor has the last message's time besides its id, so that message may change or go."""
-    cursor = re.fullmatch(r"([0-9]{1,18})-([0-9]{1,18})", _after(query, "0-0"))
-    if cursor is None:
-        raise HttpError(400, "BadRequest", "`after` must be the `next` of an earlier page")
-    due_us, last = map(int, cursor.groups())
+    due_us, last = _cursor(query)
     peek = Peek(queue.name, _count(query), delayed=last, soonest=True, after=due_us)
     found, following = await _read(queue, peek)
     page = _page(found, query)
@@ -174,4 +210,5 @@ def _row(message: PeekedMessage, full: bool) -> MessageRow:
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
         message.reason, MessageFailure(*message.failure) if message.failure else None,
         message.state, message.due_at, message.key, message.group, message.priority,
+        message.is_marked,
     )  # fmt: skip

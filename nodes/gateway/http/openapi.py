@@ -23,7 +23,7 @@ FAILURES: dict[int, str] = {
     404: "Not found, or the session has ended",
     405: "Method not allowed",
     408: "Timed out",
-    409: "Conflict with the current state (LockLost, Deadlock, SettingsDiffer, StaleLease)",
+    409: "Conflict with the current state (such as LockLost, Deadlock, KeyExists or StaleLease)",
     412: "The key has changed or already exists",
     413: "Too large",
     415: "Unsupported Content-Type or Content-Encoding",

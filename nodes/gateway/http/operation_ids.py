@@ -53,6 +53,7 @@ OPERATION_IDS = {
     "GET /api/queue/why": "diagnoseQueue",
     "POST /api/queue/put": "putMessages",
     "POST /api/queue/settle": "settleMessages",
+    "POST /api/queue/retry": "retryMessage",
     "POST /api/queue/cancel": "cancelMessages",
     "POST /api/queue/reschedule": "rescheduleMessages",
     "POST /api/queue/schedule": "putSchedule",

@@ -58,6 +58,7 @@ PERMISSIONS = {
     "/api/queue/configure": RULES,
     "/api/queue/put": RULES,
     "/api/queue/settle": RULES,
+    "/api/queue/retry": RULES,
     "/api/queue/cancel": RULES,
     "/api/queue/reschedule": RULES,
     "/api/queue/schedule": RULES,

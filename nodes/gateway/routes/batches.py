@@ -13,7 +13,8 @@ import msgspec
 
 from ....clients.errors import BadName, TooLarge
 from ..http.errors import STATUSES, HttpError
-from .queues import MANY_MAX
+
+MANY_MAX = 1_000
 
 MANY = msgspec.Meta(max_length=MANY_MAX)
 

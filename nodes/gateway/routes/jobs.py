@@ -11,7 +11,7 @@ import msgspec
 from ....clients.queues.keyed import KeyedQueue
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.schedules import Schedule, describe_schedule
-from ....protocols.queue.bounds import EVERY_MIN_US
+from ....protocols.queue.bounds import EVERY_MIN_US, LATER_MAX_US
 from ....protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
 from ..cluster import Cluster
 from ..http.errors import HttpError, as_bad_request
@@ -22,17 +22,25 @@ from .batches import text_or_binary
 from .locks import operation_number
 from .queries import NAME, Affected, name_in_query
 from .queue_batches import Label, Priority, Ttl
-from .queues import DAYS_S, require_queue
+from .queues import AT, DELAY_MAX_S, require_queue, time_in_query
+
+Every = Annotated[float, msgspec.Meta(ge=EVERY_MIN_US / 1e6, le=LATER_MAX_US / 1e6)]
 
 _LABEL: dict[str, Any] = {"minLength": 1, "maxLength": 255}
 SELECTION = (
     query("id", "the ids of the messages, separated by commas"),
-    query("key", "in place of `id`, the key of a message", **_LABEL),
+    query("key", "in place of `id`, the key of the messages", **_LABEL),
+    query("group", "in place of `id`, the group of the messages", **_LABEL),
 )
 DELAY = query(
     "delay", "seconds from now until the messages are due",
-    required=True, type="number", minimum=0, maximum=DAYS_S,
+    type="number", minimum=0, maximum=DELAY_MAX_S,
 )  # fmt: skip
+RUNNING = query(
+    "running",
+    "true also marks the leased messages, which never start again",
+    enum=["true", "false"],
+)
 SCHEDULE = query("schedule", "the name of the schedule", required=True, **_LABEL)
 AFTER = query("after", "the `next` of the previous page", **_LABEL)
 ERRORS = (404, 408, 409, 413, 415)
@@ -44,7 +52,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
     The other fields describe each run's message, which has either `body` or `body_base64`."""
 
     cron: Label | None = None
-    every: Annotated[float, msgspec.Meta(ge=EVERY_MIN_US / 1e6, le=DAYS_S)] | Label | None = None
+    every: Every | Label | None = None
     timezone: Label | None = None
     body: str | None = None
     body_base64: bytes | None = None
@@ -95,24 +103,27 @@ class JobRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, errors=ERRORS)
+    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, RUNNING, errors=ERRORS)
     async def cancel(self, request: Request) -> Response:
         """Delete ready or delayed messages. One that is counted never starts."""
         queue = self._cluster.queue(name_in_query(request), request)
+        if (running := request.query.get("running", "false")) not in ("true", "false"):
+            raise HttpError(400, "BadRequest", "running must be true or false")
         with as_bad_request():
-            count = await queue.cancel(_ids(request), key=request.query.get("key"))
+            count = await queue.cancel(**_selection(request), running=running == "true")
         if not count:
             await require_queue(queue)
         return Response(Affected(count))
 
-    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, errors=ERRORS)
+    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, AT, errors=ERRORS)
     async def reschedule(self, request: Request) -> Response:
-        """Give ready or delayed messages a new delay. With 0, they are ready at once."""
+        """Give ready or delayed messages a new delay or time. With 0, they are ready at once."""
         queue = self._cluster.queue(name_in_query(request), request)
-        if (delay := request.duration("delay")) is None:
-            raise _missing("delay")
+        if ((delay := request.duration("delay")) is None) != ("at" in request.query):
+            raise HttpError(400, "BadRequest", "give either the query parameter `delay` or `at`")
         with as_bad_request():
-            count = await queue.reschedule(_ids(request), key=request.query.get("key"), delay=delay)
+            at = time_in_query(request)
+            count = await queue.reschedule(**_selection(request), delay=delay, at=at)
         if not count:
             await require_queue(queue)
         return Response(Affected(count))
@@ -181,14 +192,14 @@ async def _row_of(queue: AsyncQueue, schedule: str) -> Row:
             raise HttpError(404, "NotFound", f"there is no schedule {schedule!r}; check the name")
 
 
-def _ids(request: Request) -> list[str] | None:
-    """The ids in the query, or None if it has a key instead."""
-    given = request.query
-    if ("id" in given) == ("key" in given):
-        raise HttpError(400, "BadRequest", "give either the query parameter `id` or `key`")
-    if "key" in given:
-        return None
-    return [str(operation_number(one, "message id")) for one in given["id"].split(",")]
+def _selection(request: Request) -> dict[str, Any]:
+    """The argument by which the query selects its messages."""
+    given = {name: request.query[name] for name in ("id", "key", "group") if name in request.query}
+    if len(given) != 1:
+        raise HttpError(400, "BadRequest", "give either the query parameter `id`, `key` or `group`")
+    if "id" not in given:
+        return given
+    return {"ids": [str(operation_number(one, "message id")) for one in given["id"].split(",")]}
 
 
 def _schedule_name(request: Request) -> str:

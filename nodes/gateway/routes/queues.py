@@ -12,6 +12,7 @@ import base64
 import contextlib
 from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Annotated, cast
 
 import msgspec
@@ -21,17 +22,30 @@ from ....clients.errors import CoterieError, Empty, StaleLease, Unavailable, is_
 from ....clients.queues.keyed import KeyedQueue
 from ....clients.queues.message import AsyncMessage
 from ....clients.queues.queue import AsyncQueue
-from ....clients.queues.requests import GET_MAX, IfExists, check_deliverable, check_key, make_row
+from ....clients.queues.requests import (
+    GET_MAX,
+    IF_EXISTS,
+    IfExists,
+    check_deliverable,
+    check_distinct,
+    due_at,
+    make_row,
+    row_options,
+)
+from ....protocols.queue.bounds import DELAY_MAX_US
 from ....protocols.queue.messages import (
     ACK,
     CAUSE_BYTES_MAX,
     EXTEND,
     NACK,
+    NO_OPTIONS,
     REASON_BYTES_MAX,
     REJECTED,
     STALE,
+    Delivery,
     PeekedRow,
     Row,
+    RowOptions,
     Settle,
     Settled,
     Settlement,
@@ -40,25 +54,27 @@ from ....protocols.queue.messages import (
 from ....protocols.queue.state.dedup import put_digest
 from ..cluster import Cluster
 from ..http import slips
-from ..http.errors import HttpError
+from ..http.errors import HttpError, as_bad_request
 from ..http.idempotency import IdempotencyCache, digest_of, digest_of_put
 from ..http.json_text import has_more_items
 from ..http.openapi import name_parameter, parameter, query
 from ..http.routing import BINARY_BYTES_MAX, Request, Response, route
+from .batches import MANY_MAX
 from .locks import TOKEN_MAX, operation_number
 
-MANY_MAX = 1_000
 RECEIVED_MAX = 100
 WAIT_MAX_S = 3_600.0
-DAYS_S = 366 * 86_400.0
+DELAY_MAX_S = DELAY_MAX_US / 1e6
 
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=DAYS_S)]
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=DELAY_MAX_S)]
 
 NAME = name_parameter("name", "the name of the queue")
 MESSAGE = (NAME, parameter("message", "the id of the message", pattern="^[1-9][0-9]{0,18}$"))
-_SECONDS: dict[str, object] = {"type": "number", "maximum": DAYS_S}
+_SECONDS: dict[str, object] = {"type": "number", "maximum": DELAY_MAX_S}
+AT = query("at", "in place of `delay`, a time in ISO 8601 with its zone", format="date-time")
 OPTIONS = (
     query("delay", "seconds until the messages can be received", minimum=0, **_SECONDS),
+    AT,
     query("ttl", "seconds until the messages expire", exclusiveMinimum=0, **_SECONDS),
     query("priority", "highest first", type="integer", minimum=-128, maximum=127),
     query(
@@ -67,11 +83,12 @@ OPTIONS = (
         minLength=1,
         maxLength=255,
     ),
-    query("key", "at most one message waits for each key", minLength=1, maxLength=255),
+    query("key", "names the message", minLength=1, maxLength=255),
     query(
         "if_exists",
-        "if a message with the key waits: keep it and return its id (the default), or replace it",
-        enum=["keep", "replace"],
+        "if a message with the key waits: keep it and return its id (the default), replace it, add"
+        " this one too, or raise KeyExists",
+        enum=list(IF_EXISTS),
     ),
     query("headers", "the headers of each message, as a JSON object of strings"),
     query(
@@ -82,7 +99,7 @@ OPTIONS = (
 )
 BODY = "The message, or with batch=true a JSON list of them"
 ON_MESSAGE = "POST /queue/{name}/{message}"
-ONE_PER_KEY = "a key identifies one message; put it in a request of its own"
+ONE_PER_KEY = "a key identifies one message; to give each its own, use POST /api/queue/put"
 
 
 class Put(msgspec.Struct):
@@ -100,7 +117,8 @@ class ReceiveBody(msgspec.Struct, forbid_unknown_fields=True):
 
 class Received(msgspec.Struct, omit_defaults=True):
     """A message leased for the queue's visibility timeout. Pass `token` to ack, nack, extend or
-    reject it. A body that is not UTF-8 is returned in `body_base64`."""
+    reject it. A body that is not UTF-8 is returned in `body_base64`. `due_at` is the Unix time that
+    a put, a move or a retry last gave it."""
 
     id: str
     token: int
@@ -109,6 +127,9 @@ class Received(msgspec.Struct, omit_defaults=True):
     body: str | None = None
     body_base64: str | None = None
     headers: dict[str, str] = {}
+    key: str | None = None
+    group: str | None = None
+    due_at: float | None = None
 
 
 class ReceivedList(msgspec.Struct):
@@ -161,6 +182,7 @@ class QueueSettings(msgspec.Struct):
     on_full: str
     dead_retention: float | None
     group_concurrency: int
+    group_order: bool
     max_rate: str | None
 
 
@@ -225,16 +247,15 @@ class QueueRoutes:
             raise HttpError(400, "BadRequest", ONE_PER_KEY)
         if_exists = cast(IfExists, given.get("if_exists", "keep"))
         try:
-            key = message_key(given.get("key"), if_exists)
-            rows = [make_row(body, *options) for body in _bodies(request)]
-            if rows:
-                check_deliverable(rows[0])
+            at = time_in_query(request)
+            own = options_of(given.get("key"), if_exists, at)
+            rows = [timed(make_row(body, *options), at) for body in _bodies(request)]
         except ValueError as error:
             raise HttpError(400, "BadRequest", str(error)) from None
         if len(rows) * len(given.get("headers", "").encode()) > BINARY_BYTES_MAX:
             text = f"the headers of all messages exceed {BINARY_BYTES_MAX} bytes; split the request"
             raise HttpError(413, "TooLarge", text)
-        return Response(await put_rows(queue, request, rows, key, if_exists))
+        return Response(await put_rows(queue, request, rows, [own] * len(rows)))
 
     @route("POST /queue/{name}/receive", ReceivedList, NAME, body=ReceiveBody)
     async def receive(self, request: Request) -> Response:
@@ -308,8 +329,12 @@ class QueueRoutes:
         try:
             return await self._idempotency.once_shielded(request, settle)
         except StaleLease:
-            text = f"message {message} was redelivered or removed; see GET /queue/NAME"
-            raise HttpError(409, "StaleLease", text) from None
+            raise stale(message) from None
+
+
+def stale(message: int) -> HttpError:
+    text = f"message {message} was redelivered or removed; see GET /queue/NAME"
+    return HttpError(409, "StaleLease", text)
 
 
 async def require_queue(queue: AsyncQueue) -> None:
@@ -318,22 +343,42 @@ async def require_queue(queue: AsyncQueue) -> None:
         raise HttpError(404, "NotFound", text)
 
 
-def message_key(key: str | None, if_exists: IfExists) -> str:
-    """Return the key of a put, or "" if it has none. Raises ValueError."""
+def time_in_query(request: Request) -> datetime | None:
+    """Return the parameter `at`. Raises ValueError."""
+    if (text := request.query.get("at")) is None:
+        return None
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        problem = f"at must be like 2030-05-01T09:00:00Z, with a + as %2B; not {text!r:.100}"
+        raise ValueError(problem) from None
+
+
+def timed(row: Row, at: datetime | None) -> Row:
+    """Return the row that is due `at` a time, if one is given. Raises ValueError."""
+    row = row if at is None else due_at(row, at)
+    check_deliverable(row)
+    return row
+
+
+def options_of(key: str | None, if_exists: IfExists, at: datetime | None) -> RowOptions:
+    """Raises ValueError."""
     if key in slips.UNSET:  # All such messages would count as one.
         raise ValueError(f"the key {key!r} is a placeholder; give the message's own key, or none")
-    return check_key(key, if_exists)
+    return row_options(key, if_exists, at is not None)
 
 
 async def put_rows(
-    queue: AsyncQueue, request: Request, rows: list[Row], key: str, if_exists: IfExists
+    queue: AsyncQueue, request: Request, rows: Sequence[Row], options: Sequence[RowOptions]
 ) -> Put:
     """Store the rows, once for each Idempotency-Key."""
-    replaces = if_exists == "replace"
+    with as_bad_request():
+        check_distinct(options)
+    own = () if options.count(NO_OPTIONS) == len(options) else tuple(options)
     if not request.idempotency_key():
-        return Put(await queue._put_rows(tuple(rows), key, replaces))
+        return Put(await queue._put_rows(tuple(rows), own))
     once = KeyedQueue(queue, put_digest(queue.name, digest_of_put(request)))
-    return Put([str(number) for number in await once.put(tuple(rows), key, replaces)])
+    return Put([str(number) for number in await once.put(tuple(rows), own)])
 
 
 async def _lease(queue: AsyncQueue, body: ReceiveBody) -> list[AsyncMessage]:
@@ -421,17 +466,13 @@ def _priority(text: str) -> int:
 
 
 def _received(message: AsyncMessage) -> Received:
-    shown = Received(message.id, message.token, message.deliveries, message.enqueued_at)
-    return _with_content(shown, message.body, message.headers)
+    return _received_again(message._lease.delivery, message.token)
 
 
-def _received_again(row: PeekedRow, token: int) -> Received:
-    shown = Received(str(row.id), token, row.deliveries, row.wall_us / 1e6)
-    return _with_content(shown, row.body, dict(row.headers))
-
-
-def _with_content(shown: Received, body: bytes, headers: dict[str, str]) -> Received:
-    shown.headers = headers
+def _received_again(row: Delivery | PeekedRow, token: int) -> Received:
+    shown, body = Received(str(row.id), token, row.deliveries, row.wall_us / 1e6), row.body
+    shown.headers, shown.due_at = dict(row.headers), row.given_due_us / 1e6 or None
+    shown.key, shown.group = row.key or None, row.group or None
     try:
         shown.body = body.decode()
     except UnicodeDecodeError:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container, Iterable
-from heapq import nsmallest
+from heapq import merge, nsmallest
 from itertools import chain, islice, takewhile
 from math import ceil
 from operator import attrgetter, itemgetter
@@ -32,7 +32,8 @@ from ...errors import Code
 from ...plugin import FOREVER, ClientId, Failure, GroupId, Port
 from ..messages import PARKED_TTL_S, Offer, Offered, Offers, WatchQueues
 from ..state.records import CONSUMERS_MAX, FIRST_PRIORITY
-from ..state.store import ID_MASK, MessageStore
+from ..state.store import MessageStore
+from ..state.turns import ID_MASK
 from .consumers import CONSUMER_TTL_S
 from .parking import WAKE_S
 
@@ -236,7 +237,7 @@ class Watchers:
 
 def _head(store: MessageStore) -> tuple[int, int]:
     """The highest priority of the available messages, and how many have it, up to `COUNT_MAX`."""
-    levels = [level for level, _, _ in islice(store.order, COUNT_MAX)]
+    levels = [level for level, _, _ in islice(merge(store.order, store.heads), COUNT_MAX)]
     level = min(levels[:1] + store.fresh.levels[:1])
     count = levels.count(level)
     if store.fresh.levels == [level]:

@@ -1,97 +1,139 @@
-"""Finds, cancels and moves single messages, by id or by key.
+"""Cancels, replaces and moves the messages that are selected by ids, a key or a group.
 
-A key *holds* its message until the first lease, and again if that message is returned without a
-delivery. A prefetched message may start at any moment without the leader's consent. So it can be
-neither cancelled nor moved, and a put with its key adds a new message.
-
-To cancel or move a message, its key need not hold it. So those also reach one that awaits a retry.
+A key *holds* its message until the first lease, and again if that message is returned without
+having failed. A prefetched message may start at any moment without the leader's consent. So a put
+with its key adds a new message, and it can only be *marked*: it is deleted when its lease ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
-from ...plugin import Moment, Result
-from ..messages import IDS_PER_OPERATION, CancelMessages, Peek, Put, RescheduleMessages, Stored
+from msgspec.structs import replace
+
+from ... import features
+from ...plugin import Moment
+from ..bounds import DELAY_MAX_US
+from ..messages import CancelMessages, Counted, RescheduleMessages
+from . import requeueing
 from .queue import Queue
-from .records import DedupEntry, Record
+from .records import STEP, Record
 from .store import MessageStore
 
+SELECTED_MAX = 250
+"""Messages of a key or a group that one operation visits. Each may have to be unpacked."""
 
-def find(store: MessageStore, query: Peek, moment: Moment) -> Iterator[Record]:
-    """Yield the message that a `Peek` names, if there is one."""
-    for message in store.keys.messages_with(query.key, query.after) if query.key else (query.id,):
-        if (container := store.container_of(message)) is not None:
-            record: Record | None = container[message]
-        else:
-            record = store.find_fresh(message)
-        if record is None or (query.key and record.deliveries and not query.started):
-            continue
-        if container is store.leased or container is store.dead or not record.is_overdue(moment):
-            yield record
-            return
+NEWEST_BEFORE_WHOLE_JOBS = 16
+"""Older cluster versions reach only this many of a key's messages."""
 
 
-def put_with_key(queue: Queue, moment: Moment, put: Put) -> Result:
-    """Apply a put of one row. A refused replacement leaves the old message in place."""
-    store, window_us, (row,) = queue.store, queue.settings.dedup_us, put.rows
-    if row.dedup_id and (known := queue.dedup.find(row.dedup_id, moment.time_us, window_us)):
-        queue.duplicates += 1
-        return Stored((known.id,))
-    held = _held_by(store, put.key, moment)
-    if held and not put.replaces:
-        queue.duplicates += 1
-        message = held[0].id
-    else:
-        if refused := queue.make_room_for(moment, row, held):
-            return refused
-        for record in held:
-            if store.unleased(record.id):  # Making room may have dropped it.
-                store.take_unleased(record)
-                store.forget(record)
-        message = moment.number * IDS_PER_OPERATION
-        store.own_keys().add(message, put.key)
-        queue.put_record(message, row, moment)
-    if row.dedup_id:
-        queue.dedup.add(DedupEntry(row.dedup_id, message, moment.time_us), window_us)
-    return Stored((message,))
+def holder_of(store: MessageStore, key: str, moment: Moment) -> int:
+    """The id of the newest message that the key holds, or 0."""
+    for message in islice(store.names.newest_first(key), STEP):
+        if message not in store.leased:
+            record = store.unleased(message)
+            if record is None or holds_key(record, moment):  # Without a record, it is in a batch.
+                return message
+    return 0
 
 
-def cancel(queue: Queue, operation: CancelMessages) -> int:
-    """Delete the ready or delayed messages among those named, and return their count."""
+def holds_key(record: Record, moment: Moment) -> bool:
+    """A message with a token has an expired lease, under which it may yet run and be acked."""
+    return not (record.has_failed or record.token or record.is_overdue(moment))
+
+
+def supersede(store: MessageStore, key: str) -> None:
+    """Let no message with this key start again. A run that has begun is not interrupted."""
+    ids = list(store.names.newest_first(key))
+    for message in ids:
+        if message in store.leased and message not in store.marked:
+            store.mark(message, is_cancelled=False)
+    delete(store, ids)
+
+
+def delete(store: MessageStore, ids: Iterable[int], group: str = "") -> int:
+    """Delete the ready and delayed messages among these, and return how many."""
     count = 0
-    for record in _named(queue.store, operation):
-        queue.store.take_unleased(record)
-        queue.store.forget(record)
+    for record in _unleased(store, ids, group):
+        store.take_unleased(record)
+        store.forget(record)
         count += 1
     return count
 
 
-def reschedule(queue: Queue, moment: Moment, operation: RescheduleMessages) -> int:
-    """Give ready or delayed messages a new delay, and return their count. A message whose ttl
-    would end first stays as it is."""
-    count, due_us = 0, moment.real_time_us + operation.delay_us
-    for record in _named(queue.store, operation):
-        if not (record.row.ttl_us and record.expires_us <= due_us):
-            queue.set_delay(record, moment, operation.delay_us, count)
+def edit(queue: Queue, moment: Moment, operation: CancelMessages | RescheduleMessages) -> Counted:
+    """Apply one step of a cancellation or a move."""
+    store, is_paged = queue.store, moment.supports(features.WHOLE_JOBS)
+    most = SELECTED_MAX if is_paged else NEWEST_BEFORE_WHOLE_JOBS
+    named = list(islice(_named(store, operation, is_paged), most))
+    ids = dict.fromkeys([*named, *operation.ids])
+    if isinstance(operation, RescheduleMessages):
+        count = _reschedule(queue, moment, _unleased(store, ids, operation.group), operation)
+    else:
+        count = delete(store, ids, operation.group)
+        count += _cancel_running(store, ids, operation.group) if operation.running else 0
+    if is_paged and len(named) == most:
+        return Counted(count, more=True, last=named[-1])
+    return Counted(count)
+
+
+def _named(
+    store: MessageStore, operation: CancelMessages | RescheduleMessages, is_paged: bool
+) -> Iterator[int]:
+    """A cancellation begins with the newest, so that no job of a group starts after an earlier one
+    was deleted. A move begins with the oldest, so that the jobs keep their order."""
+    key, group, names = operation.key, operation.group, store.names
+    if not (key or group):
+        return iter(())
+    if isinstance(operation, RescheduleMessages) and is_paged:
+        return names.oldest_first(key, group, operation.last)
+    return names.newest_first(key, group, operation.last)
+
+
+def _cancel_running(store: MessageStore, ids: Iterable[int], group: str) -> int:
+    count = 0
+    for record in filter(None, map(store.leased.get, ids)):
+        if group in ("", record.row.group) and not store.marked.get(record.id):
+            store.mark(record.id, is_cancelled=True)
             count += 1
+    return count
+
+
+def _reschedule(
+    queue: Queue, moment: Moment, records: Iterator[Record], operation: RescheduleMessages
+) -> int:
+    """A message whose ttl would end first stays as it is."""
+    store, now_us, offset_us = queue.store, moment.real_time_us, operation.wall_offset_us
+    delay_us = operation.delay_us
+    if operation.at_us:
+        delay_us = min(max(0, operation.at_us - offset_us - now_us), DELAY_MAX_US)
+    given_us = operation.at_us or (offset_us and offset_us + now_us + delay_us)
+    count = 0
+    for record in records:
+        if record.row.ttl_us and record.expires_us <= now_us + delay_us:
+            continue
+        moved = replace(record, given_due_us=given_us)
+        if delay_us:
+            store.take_unleased(record)
+            requeueing.delay(store, requeueing.without_lease(moved, moment), moment, delay_us)
+        elif record.id in store.delayed:
+            requeueing.end_delay(queue, moved, moment, now_us, earlier=count)
+        count += 1
     return count
 
 
 def needs_records(store: MessageStore, operation: CancelMessages | RescheduleMessages) -> bool:
     """Whether it may take messages out of their batches, which needs memory."""
-    frees = type(operation) is CancelMessages and not store.usage.sealed
-    return not frees and any(map(store.find_fresh, operation.ids))
+    if type(operation) is CancelMessages and not store.usage.sealed:
+        return False
+    keyed = islice(_named(store, operation, is_paged=True), SELECTED_MAX) if operation.key else ()
+    return any(map(store.find_fresh, [*keyed, *operation.ids]))
 
 
-def _named(store: MessageStore, operation: CancelMessages | RescheduleMessages) -> Iterator[Record]:
-    keyed = store.keys.messages_with(operation.key) if operation.key else []
-    for message in dict.fromkeys([*keyed, *operation.ids]):
-        if record := store.unleased(message) or store.give_record(message):
-            yield record
-
-
-def _held_by(store: MessageStore, key: str, moment: Moment) -> list[Record]:
-    """A message with a token has an expired lease, under which it may yet run and be acked."""
-    records = filter(None, map(store.unleased, store.keys.messages_with(key)))
-    return [one for one in records if not (one.deliveries or one.token or one.is_overdue(moment))]
+def _unleased(store: MessageStore, ids: Iterable[int], group: str) -> Iterator[Record]:
+    for message in ids:
+        if message not in store.leased:
+            record = store.unleased(message) or store.give_record(message)
+            if record is not None and group in ("", record.row.group):
+                yield record

@@ -196,7 +196,7 @@ class FileBuilder:
         """Append the row of a record, and return what the record keeps in its place."""
         total = size(row)
         sealed = SealedRow(
-            b"", min(0, row.delay_us), row.ttl_us, row.priority, group=row.group, file=self.number,
+            b"", 0, row.ttl_us, row.priority, group=row.group, file=self.number,
             block=len(self._blocks), position=len(self._rows), size=total,
         )  # fmt: skip
         self.add((row,), total)

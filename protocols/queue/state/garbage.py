@@ -25,11 +25,13 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _records(store.delayed, store.usage),
         _keys(store.suspects),
         store.groups.free(),
-        _take_keys(store, keep=store.leased),
+        _take_names(store, keep=store.leased.values()),
         store.causes.free_live(keep=store.leased),
         _trim(store),
     )
     store.delays.stop_timer()
+    store.group_delays.schedule.stop_timer()
+    store.usage.add_fixed(-store.group_delays.memory)
     store.ttls.stop_timer()
     store.clear()
     store.bytes = 0
@@ -42,6 +44,7 @@ def free_dead(store: MessageStore) -> Iterator[None]:
         _records(store.dead, store.usage, are_dead=True),
         _records(store.notes, store.usage),
         store.causes.free_dead(),
+        store.dead_names.free() if store.dead_names else iter(()),
         _trim(store),
     )
     store.clear_dead()
@@ -52,7 +55,7 @@ def free_all(store: MessageStore) -> Iterator[None]:
     """Return the steps that free a store that is no longer used."""
     return _chain((
         store.causes.free_live(),
-        _take_keys(store, keep=()),
+        _take_names(store, keep=()),
         free_ready(store),
         _leases(store),
         free_dead(store),
@@ -64,12 +67,11 @@ def _chain(steps: tuple[Iterator[None], ...]) -> Iterator[None]:
         yield from step
 
 
-def _take_keys(store: MessageStore, keep: Iterable[int]) -> Iterator[None]:
-    keys = store.keys
-    if not keys.by_id.count:
+def _take_names(store: MessageStore, keep: Iterable[Record]) -> Iterator[None]:
+    if not (names := store.names):
         return iter(())
-    store.keys = keys.copy_of(keep)
-    return keys.free()
+    store.names = names.copy_of(keep)
+    return names.free()
 
 
 def _trim(store: MessageStore) -> Iterator[None]:

@@ -47,8 +47,8 @@ class Group(msgspec.Struct, gc=False):
     def head(self, in_order: bool) -> tuple[int, bool]:
         """The next message, and whether it is delayed. Unless `in_order`, ready ones overtake."""
         position, message = self.members.first
-        if in_order and 0 < self.ready < self.members.count:
-            delayed, other = self.members.first_from(DELAYED_BIT)
+        if in_order and self.ready and (found := self.members.first_from(DELAYED_BIT)):
+            delayed, other = found
             if (delayed ^ DELAYED_BIT, other) < (position, message):
                 return other, True
         return message, not self.ready

@@ -11,9 +11,10 @@ from .deadlines import TICK_BITS, Deadlines
 from .files import Files
 from .notes import NOTE_BIT
 from .queue import Queue
-from .records import APART, Record, SealedRow, rank, size, text_memory
+from .records import Record, SealedRow, rank, size, text_memory
 from .schedule import Schedule
-from .store import UNUSED, MessageStore, Shared, suspect_key
+from .store import UNUSED, MessageStore, Shared
+from .turns import suspect_key, turn_of
 from .usage import Totals, Usage
 
 
@@ -36,13 +37,17 @@ def check_store(store: MessageStore) -> None:
     for file, blocks in store.aside.files.items():
         assert blocks and blocks.keys() <= set(store.shared.unreadable[file])
     offered = [record for record in offered if record.id not in aside]
-    ranks = [(level << 64 | position, message) for level, position, message in store.order]
-    turns = [(h, rank(h.row.priority, store.turn_of(h))) for h in offered if not h.reason]
-    assert ranks == sorted((max(record.rank, turn), record.id) for record, turn in turns)
-    assert store.keys.by_id.keys() <= {*ready, *later, *store.leased}
-    assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
-    assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
-    assert store.retrying == sum(record.deliveries > 0 for record in waiting)
+    for order, has_groups in ((store.order, False), (store.heads, True)):
+        ranked = [h for h in offered if not h.suspicion and bool(h.row.group) == has_groups]
+        ranks = [(max(h.rank, rank(h.row.priority, turn_of(store, h))), h.id) for h in ranked]
+        assert [(level << 64 | place, one) for level, place, one in order] == sorted(ranks)
+    assert store.names.keys.keys() <= {*fresh, *ready, *later, *store.leased}
+    assert store.dead_names.keys.keys() <= dead.keys()
+    assert store.marked.keys() <= store.leased.keys()
+    store.group_delays.check(record for record in later.values() if record.row.group)
+    assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.suspicion)
+    assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.suspicion)
+    assert store.retrying == sum(record.has_failed for record in waiting)
     assert store.returned == sum(record.was_leased for record in waiting)
     assert [message for message, _ in store.dead_order] == sorted(dead)
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
@@ -72,7 +77,7 @@ def _check_groups(
     pinned = [size(h.row) for h in ready.values() if h.row.group in in_flight]
     assert (store.pinned, store.pinned_bytes) == (len(pinned), sum(pinned))
     members: dict[str, list[Record]] = {}
-    for record in chain(ready.values(), (h for h in later.values() if h.row.delay_us != APART)):
+    for record in chain(ready.values(), (h for h in later.values() if not h.is_apart)):
         if record.row.group:
             members.setdefault(record.row.group, []).append(record)
     assert sorted(store.groups) == sorted(members)
@@ -81,7 +86,7 @@ def _check_groups(
         due = [record for record in records if record.id in ready]
         free = store.group_concurrency - in_flight[name]
         if due and free > 0:
-            eligible = records if store.group_concurrency == 1 else due
+            eligible = records if store.is_ordered else due
             first = min(eligible, key=attrgetter("position", "id"))
             if first.id in ready:
                 offered.append(first)
@@ -95,7 +100,8 @@ def _check_groups(
 def check_unused() -> None:
     assert not (UNUSED.records or UNUSED.pairs or UNUSED.schedule.entries or UNUSED.order)
     assert not (UNUSED.suspects or list(UNUSED.groups) or UNUSED.aside.files)
-    assert not (UNUSED.causes.live or UNUSED.causes.dead or UNUSED.keys.by_id)
+    assert not (UNUSED.causes.live or UNUSED.causes.dead or UNUSED.names or UNUSED.marked)
+    assert not UNUSED.group_delays.memory
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
@@ -104,12 +110,13 @@ def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) ->
     for store in (queue.store for queue in queues):
         for message in store.leased:
             assert due.pop(message) is store
-        assert list(store.delays.entries) == sorted(
-            (r.due_us, r.id) for r in store.delayed.values()
-        )
+        for delays, has_groups in ((store.delays, False), (store.group_delays.schedule, True)):
+            delayed = [r for r in store.delayed.values() if bool(r.row.group) == has_groups]
+            assert list(delays.entries) == sorted((r.due_us, r.id) for r in delayed)
         expiring = [(r.expires_us, r.id) for r in store.waiting.values() if r.row.ttl_us]
         assert list(store.ttls.entries) == sorted(expiring)
-    _check_schedules([queue.store.delays for queue in queues], shared.delays)
+    of_groups = [queue.store.group_delays.schedule for queue in queues]
+    _check_schedules([queue.store.delays for queue in queues] + of_groups, shared.delays)
     _check_schedules([queue.store.ttls for queue in queues], shared.ttl)
     retained = [q.store for q in queues if q.store.dead and q.store.dead_retention_us]
     timers = dict(shared.retention.due(1 << 62, 1 << 62))
@@ -160,7 +167,10 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
     for container in (store.waiting, store.delayed, store.dead, store.notes, store.groups):
         container.recount(usage)
-    store.keys.recount(usage)
+    live = chain(store.waiting.values(), store.delayed.values(), store.leased.values())
+    store.names.recount(usage, live)
+    store.dead_names.recount(usage, store.dead.values())
+    usage.add_fixed(store.group_delays.memory)
     for record in store.records():
         usage.add_record(record)
     usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))

@@ -10,7 +10,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from ..messages import Settlement
-from .records import Record
+from .records import NO_SUSPICION, Record
 from .store import MessageStore
 
 RUN_MIN = 4
@@ -33,9 +33,12 @@ class LeaseRun:
         store, ids = self._store, self._ids
         self._drop()
         begun = [
-            Record(r.id, r.row, r.at_us, 1, r.token, r.client, r.consumer, True, due_us)
+            Record(
+                r.id, r.row, r.at_us, 1, r.token, r.client, r.consumer, True, due_us, "",
+                r.given_due_us, r.is_retried, r.is_redriven, NO_SUSPICION, r.moved_to,
+            )
             for r in self.records
-        ]
+        ]  # fmt: skip
         store.leased.update(zip(ids, begun, strict=True))
         store.shared.due.add_all(due_us, ids, store)
         store.running.update(dict.fromkeys(ids, real_time_us))
@@ -62,9 +65,9 @@ class LeaseRun:
 
 def plain_run(store: MessageStore, rows: Sequence[Settlement]) -> LeaseRun | None:
     """None unless the rows name distinct and current leases of one holder, and the queue has leased
-    no group and no suspect."""
+    no group, no suspect and no marked message."""
     first = store.leased.get(rows[0].id)
-    if first is None or store.in_flight or store.suspects_held:
+    if first is None or store.in_flight or store.suspects_held or store.marked:
         return None
     ids, holder = list(map(_id, rows)), store.holders[first.client, first.consumer]
     are_current = list(map(holder.get, map(_token, rows))) == ids

@@ -86,7 +86,7 @@ class Order:
 
 
 def _pair(record: Record, turn: int = 0) -> tuple[int, int]:
-    if turn > record.id or record.row.delay_us < 0:
+    if turn > record.id or record.moved_to:
         return max(turn, record.position), MOVED | record.id
     return record.id, record.expires_us if record.row.ttl_us else NEVER
 

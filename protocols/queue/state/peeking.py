@@ -12,25 +12,26 @@ from itertools import islice
 from operator import itemgetter
 from typing import NamedTuple
 
+from ... import features
 from ...plugin import Moment
-from ..messages import CAUSE_BYTES_MAX, FailureRow, Peek, Peeked, PeekedRow, Row
-from . import notes
+from ..messages import CAUSE_BYTES_MAX, FailureRow, Peek, Peeked, PeekedRow, PeekMatches, Row
+from . import matching, notes, turns
 from .causes import EXPIRED, REFUSED, REJECTION
-from .edits import find
-from .records import STEP, Record, size
-from .store import ID_MASK, MessageStore
+from .order import Order
+from .records import PEEK_SCAN_MAX, STEP, Record, size
+from .store import MessageStore
 
 PEEK_BYTES = 1 << 20
 """Limit on bodies, headers and causes per peek. The first message is always returned."""
 
-PEEK_SCAN_MAX = 20 * STEP
-"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
+_END = (turns.NO_RANK, None)
 
 
 class _Facts(NamedTuple):
     state: str
     key: str
     failure: FailureRow | None
+    is_marked: bool
 
 
 class Selected(NamedTuple):
@@ -54,7 +55,7 @@ class Selected(NamedTuple):
         return Peeked(tuple(messages), self.next_delayed)
 
     def _describe(self, record: Record, whole: Row | None, note: Row | None) -> PeekedRow:
-        row, (state, key, failure) = whole or record.row, self.facts[record.id]
+        row, (state, key, failure, is_marked) = whole or record.row, self.facts[record.id]
         if state == "dead" and failure is not None:
             record, failure = notes.join(record, failure, note)
         reason = _full_reason(record, failure) if state == "dead" else ""
@@ -62,26 +63,30 @@ class Selected(NamedTuple):
         return PeekedRow(
             record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
             row.group, reason, failure, state, key, due_us, due_us and due_us - self.now_us,
+            record.given_due_us, bool(record.given_due_us and not record.was_leased), is_marked,
         )  # fmt: skip
 
 
-def peek(store: MessageStore, query: Peek, moment: Moment, now_us: int) -> Selected:
+def peek(store: MessageStore, query: Peek | PeekMatches, moment: Moment, now_us: int) -> Selected:
     """`now_us` is the real time, which may be later than the last entry's."""
-    names_one = bool(query.id or query.key)
-    if names_one:
-        records, next_delayed = list(find(store, query, moment)), 0
+    if isinstance(query, PeekMatches):
+        matches, next_delayed = matching.listed(store, query, moment, min(query.count, STEP))
+        records, scanned = _within_bounds(store, matches, len(matches))
+        if scanned < len(matches) or (matches and not records):
+            next_delayed = matches[scanned - 1].id
+        shows_all = query.state == "dead"
+    elif query.id or query.key or query.group:
+        (records, next_delayed), shows_all = matching.found(store, query, moment), True
     else:
-        records, next_delayed = _page(store, query, moment)
+        (records, next_delayed), shows_all = _page(store, query, moment), query.dead
     facts = {record.id: _facts(store, record.id, now_us) for record in records}
     found = filter(None, map(store.note_of, records)) if store.notes.count else ()
     records += [note for note in found if not store.shared.is_unreadable(note.row)]
-    return Selected(records, facts, next_delayed, now_us, shows_all=query.dead or names_one)
+    return Selected(records, facts, next_delayed, now_us, shows_all)
 
 
 def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record], int]:
     """Return the messages of a listing, and `Peeked.next_delayed`."""
-    records: list[Record] = []
-    total = scanned = 0
     count = min(query.count, STEP)
     soonest: list[Record] = []
     live = _next(store, moment)
@@ -94,7 +99,21 @@ def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
         live = _delayed(store, query.delayed)
     elif query.leases:
         live = _leased(store, query.leases)
-    for record in islice(_dead(store, query) if query.dead else live, PEEK_SCAN_MAX):
+    records, scanned = _within_bounds(store, _dead(store, query) if query.dead else live, count)
+    if query.soonest:
+        return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
+    if query.newest:
+        return records, max(0, min(query.newest, len(store.dead)) - scanned)
+    return records, max(0, min(query.delayed, len(store.delayed)) - scanned)
+
+
+def _within_bounds(
+    store: MessageStore, found: Iterable[Record], count: int
+) -> tuple[list[Record], int]:
+    """Return the readable records that fit into a response, and how many were looked at."""
+    records: list[Record] = []
+    total = scanned = 0
+    for record in islice(found, PEEK_SCAN_MAX):
         if len(records) >= count:
             break
         if not store.shared.is_unreadable(record.row):
@@ -103,11 +122,7 @@ def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
                 break
             records.append(record)
         scanned += 1
-    if query.soonest:
-        return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
-    if query.newest:
-        return records, max(0, min(query.newest, len(store.dead)) - scanned)
-    return records, max(0, min(query.delayed, len(store.delayed)) - scanned)
+    return records, scanned
 
 
 def _facts(store: MessageStore, message: int, now_us: int) -> _Facts:
@@ -117,7 +132,7 @@ def _facts(store: MessageStore, message: int, now_us: int) -> _Facts:
     if cause := store.causes.get(message):
         age_us = max(0, now_us - cause.at_us)
         failure = FailureRow(cause.type, cause.text, cause.worker, age_us, state)
-    return _Facts(state, store.keys.by_id.get(message) or "", failure)
+    return _Facts(state, store.key_of(message), failure, message in store.marked)
 
 
 def _cause_bytes(store: MessageStore, record: Record) -> int:
@@ -150,7 +165,8 @@ def _soonest(store: MessageStore, query: Peek, count: int) -> list[Record]:
     last = store.delayed.get(query.delayed)
     due_us = query.after or (last.due_us if last else 0)
     start = due_us, query.delayed + 1
-    entries = islice(store.delays.entries.starting_at(*start), count)
+    both = store.delays, store.group_delays.schedule
+    entries = islice(heapq.merge(*[one.entries.starting_at(*start) for one in both]), count)
     return [store.delayed[message] for _, message in entries]
 
 
@@ -169,13 +185,27 @@ def _dead(store: MessageStore, query: Peek) -> Iterator[Record]:
 
 def _next(store: MessageStore, moment: Moment) -> Iterator[Record]:
     """Yield the available messages in delivery order."""
+    ranked = islice(_in_turn(store, moment), PEEK_SCAN_MAX)
+    return (record for record in ranked if not record.is_overdue(moment))
+
+
+def _in_turn(store: MessageStore, moment: Moment) -> Iterator[Record]:
+    def live(order: Order) -> Iterator[tuple[int, Record]]:
+        for level, position, message in order.live_at(moment.real_time_us):
+            yield level << 64 | position, store.waiting[message]
+
     fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
-    suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
-    order = store.order.live_at(moment.real_time_us)
-    ranked = heapq.merge(
-        ((record.rank, record) for record in fresh),
-        ((level << 64 | position, store.waiting[message]) for level, position, message in order),
-        zip(store.suspect_ranks(), suspects, strict=True),
-        key=itemgetter(0),
+    kinds = (
+        heapq.merge(((one.rank, one) for one in fresh), live(store.order), key=itemgetter(0)),
+        live(store.heads),
+        ((rank, store.waiting[message]) for rank, message in turns.suspects_in_order(store)),
     )
-    return (record for _, record in islice(ranked, PEEK_SCAN_MAX) if not record.is_overdue(moment))
+    firsts, own_turns = [next(kind, _END) for kind in kinds], dict(store.turns)
+    while min(ranks := [rank for rank, _ in firsts]) < turns.NO_RANK:
+        kind = turns.choose(own_turns, *ranks)
+        rank, record = firsts[kind]
+        assert record is not None
+        yield record
+        if kind == turns.UNGROUPED and moment.supports(features.WHOLE_JOBS):
+            own_turns[rank >> 64] = turns.ID_MASK
+        firsts[kind] = next(kinds[kind], _END)

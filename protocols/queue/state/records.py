@@ -11,7 +11,6 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from ...plugin import Moment
 from ..messages import Row
@@ -34,6 +33,9 @@ CONSUMERS_MAX = 10_000
 STEP = 1_000
 """Most messages that one operation other than `Put` may touch."""
 
+PEEK_SCAN_MAX = 20 * STEP
+"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
+
 BULK_MIN = 8
 """Fewer records are stored faster one by one."""
 
@@ -55,16 +57,11 @@ HEADER_BYTES, TICK_BYTES = 180, 300
 ROW_BYTES = 20
 """Approximate size of a row in a body file, without body and headers."""
 
-SUSPECT = "its lease expired"
-"""The `reason` of a live message that may have killed its consumer; see `queue.py`."""
-
-SPARED = "its lease expired over the limit"
-"""The `reason` of a suspect that is over a lowered `max_deliveries`, until its next lease."""
+NO_SUSPICION, SUSPECT, SPARED = 0, 1, 2
+"""Values of `Record.suspicion`. A suspect may have killed its consumer; see `settling.py`. It is
+`SPARED` while it is over a lowered `max_deliveries`, until its next lease."""
 
 FIRST_PRIORITY = 127
-
-APART = -1
-"""The `delay_us` in the row of a delayed record that does not hold up its group."""
 
 NO_DEQUE: Any = ()
 """Stands for an empty deque, which would take 760 bytes, until there is something to append."""
@@ -94,12 +91,16 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
     `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
-    time), or when it became a dead letter (real time; 0 in old data). `reason` says why it was
-    dead-lettered, or else is `SUSPECT`, `SPARED` or empty. A ready record keeps the `due_us` of the
-    delay that it has just left.
+    time), or when it became a dead letter (real time; 0 in old data). A ready record keeps the
+    `due_us` of the delay that it has just left.
 
-    After the put, the row's `delay_us` has no more use. So it keeps a `position` other than the id,
-    negated. A field for that would enlarge every record, and change every snapshot.
+    - `reason`: why it was dead-lettered.
+    - `given_due_us`: the wall time for which a put, a move or a retry last made it due, or 0.
+    - `is_retried`: a run has ended in a `Retry`. `is_redriven`: a redrive came after any retry.
+    - `moved_to`: its position since its last delay, or 0.
+    - `is_apart`: while it is delayed, it is no member of its group.
+
+    `stored_records.py` depends on the order of the fields.
     """
 
     id: int
@@ -112,6 +113,12 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     begun: bool = False
     due_us: int = 0
     reason: str = ""
+    given_due_us: int = 0
+    is_retried: bool = False
+    is_redriven: bool = False
+    suspicion: int = NO_SUSPICION
+    moved_to: int = 0
+    is_apart: bool = False
 
     @property
     def rank(self) -> int:
@@ -121,18 +128,17 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def position(self) -> int:
         """Its place in the order of arrival, on the scale of ids."""
-        return -self.row.delay_us if self.row.delay_us < APART else self.id
+        return self.moved_to or self.id
 
     @property
     def was_leased(self) -> bool:
         """A release takes its delivery back, so `deliveries` alone cannot tell."""
         return bool(self.deliveries or self.client)
 
-    def at_position(self, position: int) -> Record:
-        return replace(self, row=replace(self.row, delay_us=-position))
-
-    def apart(self) -> Record:
-        return replace(self, row=replace(self.row, delay_us=APART))
+    @property
+    def has_failed(self) -> bool:
+        """Whether a waiting message has had a run, other than one that released it."""
+        return self.deliveries > 0 or self.is_retried
 
     @property
     def expires_us(self) -> int:

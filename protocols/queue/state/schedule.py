@@ -9,29 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-import msgspec
-
 from .deadlines import TICK_BITS, Deadlines
 from .packed.pairs import SortedPairs
-
-
-class Search(msgspec.Struct):
-    """How far a leader has come in `held_delays.py`, and the groups that it has met."""
-
-    start: tuple[int, int] = (0, 0)
-    groups: dict[str, None] = {}
 
 
 class Schedule:
     """`entries` are (deadline, message id)."""
 
-    __slots__ = ("_index", "_timer", "entries", "is_postponed", "queue", "search")
+    __slots__ = ("_index", "_timer", "entries", "is_postponed", "queue")
 
     def __init__(self, queue: str, index: Deadlines[Schedule]) -> None:
         self.queue = queue
         self.entries = SortedPairs("QQ")
         self.is_postponed = False
-        self.search: Search | None = None
         self._index = index
         self._timer: tuple[int, int] | None = None
         """Its item in the index, which is in the tick of the first entry unless postponed."""
@@ -53,11 +43,9 @@ class Schedule:
         else:
             self.stop_timer()
 
-    def passed(
-        self, time_us: int, start: tuple[int, int] | None = None
-    ) -> Iterator[tuple[str, int, int]]:
+    def passed(self, time_us: int) -> Iterator[tuple[str, int, int]]:
         """Yield an `Expire` row for each entry whose tick has passed, earliest first."""
-        for deadline_us, message in self.entries.starting_at(*start) if start else self.entries:
+        for deadline_us, message in self.entries:
             if deadline_us >> TICK_BITS >= time_us >> TICK_BITS:
                 return
             yield self.queue, message, deadline_us

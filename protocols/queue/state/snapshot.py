@@ -7,8 +7,8 @@ out: a `FilePart` describes each before the first message that refers to it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import groupby, islice, starmap
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, groupby, islice, starmap
 from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias
 
@@ -34,6 +34,8 @@ from .records import (
 )
 from .sealed import SealedBatch
 from .store import MessageStore, Shared
+from .stored_records import restored, stored, stored_reason
+from .turns import set_turn
 
 CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 """Approximate limits of one chunk."""
@@ -162,6 +164,19 @@ class PlanPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
     failure: str
 
 
+class MarkPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
+    """An item of `MessageStore.marked`."""
+
+    id: int
+    is_cancelled: bool
+
+
+class UngroupedTurnsPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
+    """Only for a queue that has `MessageStore.turns`."""
+
+    turns: dict[int, int]
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -182,6 +197,8 @@ Part: TypeAlias = (
     | PacePart
     | SchedulePart
     | PlanPart
+    | MarkPart
+    | UngroupedTurnsPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -206,6 +223,8 @@ class Copy(msgspec.Struct, gc=False):
     schedules: Iterable[ScheduleRow]
     local_times: dict[str, int]
     schedule_failures: dict[str, str]
+    marked: list[tuple[int, bool]]
+    ungrouped_turns: Mapping[int, int]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -242,7 +261,9 @@ def _copy(queue: Queue) -> Copy:
         dedup=list(queue.dedup.entries),
         sources=queue.sources,
         dead_retention_us=queue.store.dead_retention_us,
-        keys=store.keys.by_id.capture(),
+        keys=chain(store.names.keys.capture(), store.dead_names.keys.capture()),
+        marked=list(store.marked.items()),
+        ungrouped_turns=store.turns,
         turns=store.groups.capture_turns(),
         pace=PacePart(queue.pace.next_ns) if queue.pace else None,
         schedules=list(queue.schedules.by_name.values()) if queue.schedules else (),
@@ -331,6 +352,10 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             chunks.add(OutcomesPart(copy.failures))
         for start in copy.running.items():
             yield from chunks.add_whole(StartPart(*start), 0)
+        for message, is_cancelled in copy.marked:
+            yield from chunks.add_whole(MarkPart(message, is_cancelled), 0)
+        if copy.ungrouped_turns:
+            chunks.add(UngroupedTurnsPart(dict(copy.ungrouped_turns)))
         yield from _keys(chunks, iter(copy.keys))
         yield from _turns(chunks, iter(copy.turns))
         yield from _aside(chunks, copy.aside)
@@ -377,16 +402,15 @@ def _records(chunks: _Chunks, place: int, records: Iterable[Record]) -> Iterator
             if kind is SealedRow:
                 for file in dict.fromkeys([record.row.file for record in alike]):
                     chunks.describe(file)
-                chunks.add(SealedRecordPart(place, alike))
-            else:
-                chunks.add(RecordPart(place, alike))
+            values: list[Any] = list(map(stored, alike))
+            chunks.add((SealedRecordPart if kind is SealedRow else RecordPart)(place, values))
 
     def sizes() -> Iterator[int]:
         for record in records:
             pending.append(record)
             row = record.row
             resident = len(row.group) if type(row) is SealedRow else size(row)
-            yield resident + len(record.reason)
+            yield resident + len(stored_reason(record) if record.suspicion else record.reason)
 
     pending: list[Record] = []  # only one chunk's records are unpacked at a time
     for _ in chunks.cut(sizes()):
@@ -487,7 +511,7 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             files.claim(queue.name, sealed, sealed.count, sealed.total)
             store.put_sealed(part.priority, sealed)
     elif type(part) is RecordPart:
-        _restore_records(store, part.place, part.records)
+        _restore_records(store, part.place, _completed(part.place, part.records))
     elif type(part) is SealedRecordPart:
         _restore_sealed(store, part.place, part.records)
     elif type(part) is AsidePart:
@@ -506,10 +530,15 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         queue.set_sources(part.sources)
     elif type(part) is KeysPart:
         for message, key in part.keys:
-            store.own_keys().add(message, key)
+            names = store.own_dead_names() if message in store.dead else store.own_names()
+            names.add_key(message, key)
+    elif type(part) is MarkPart:
+        store.mark(part.id, is_cancelled=part.is_cancelled)
+    elif type(part) is UngroupedTurnsPart:
+        store.turns = part.turns
     elif type(part) is TurnsPart:
         for name, turn in part.turns:
-            store.set_turn(name, turn)
+            set_turn(store, name, turn)
     elif type(part) is PacePart:
         assert queue.pace is not None
         queue.pace.next_ns = part.next_ns
@@ -523,9 +552,17 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             queue.dedup.add(entry, queue.settings.dedup_us)
 
 
+def _completed(place: int, records: Iterable[Record]) -> list[Record]:
+    is_dead = place == DEAD
+    return [
+        restored(one, is_dead=is_dead) if one.reason or one.row.delay_us < 0 else one
+        for one in records
+    ]
+
+
 def _restore_sealed(store: MessageStore, place: int, sealed: list[SealedRecord]) -> None:
     rows = [record.row for record in sealed]
-    records = list(starmap(Record, map(astuple, sealed)))
+    records = _completed(place, starmap(Record, map(astuple, sealed)))
     store.shared.files.claim_rows(store.name, rows)
     if len(records) < BULK_MIN or not _may_put_all(place, records):
         _restore_records(store, place, records)
@@ -544,12 +581,12 @@ def _restore_sealed(store: MessageStore, place: int, sealed: list[SealedRecord])
 def _may_put_all(place: int, records: list[Record]) -> bool:
     """Whether none of them needs an index of leases, groups or suspects."""
     if place in (WAITING, DELAYED):
-        return not any(record.row.group or record.reason for record in records)
+        return not any(record.row.group or record.suspicion for record in records)
     return place != LEASED
 
 
 def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:
     puts = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead, store.put_note)
     for record in records:
-        store.usage.add_record(record)
+        store.add(record)
         puts[place](record)

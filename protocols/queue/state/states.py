@@ -1,4 +1,4 @@
-"""The life of a message. `queue.py` makes these transitions.
+"""The life of a message. The modules that `queue.py` lists make these transitions.
 
 A state is not stored: it is the container of `MessageStore` that has the message.
 """
@@ -44,6 +44,8 @@ TRANSITIONS = (
     Transition([LEASED], "nack", [DEAD], "After `max_deliveries`"),
     Transition([PREFETCHED, LEASED], "release", [READY], "The delivery does not count"),
     Transition([PREFETCHED, LEASED, READY], "release", [DELAYED], f"With a delay. {_LATE}"),
+    Transition([PREFETCHED, LEASED, READY, DELAYED], "retry", [READY, DELAYED], "With a new body"),
+    Transition([PREFETCHED, LEASED], "lease ends", [ABSENT], "If it was cancelled or replaced"),
     Transition([PREFETCHED, LEASED, READY], "reject", [DEAD], _LATE),
     Transition([PREFETCHED, LEASED], "deadline", [READY], "The lease expired"),
     Transition([LEASED], "deadline", [DEAD], "The lease expired after `max_deliveries`"),

@@ -1,15 +1,11 @@
 """Stores one queue's messages by state: ready, delayed, leased or dead.
 
 Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
-messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
-that may be leased now. A suspect (see `queue.py`) is ranked in `suspects` instead. Ready messages
-whose bodies cannot be read wait in `aside`.
+messages are in `fresh` (batches) or `waiting` (individual records), and `turns.py` ranks the
+records. Ready messages whose bodies cannot be read wait in `aside`.
 
-A message group offers only its first message, and only while fewer than `group_concurrency` of its
-messages are leased. That message ranks behind the group's last lease, so groups take turns.
-
-`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead`, `notes`, `causes` and `keys` are
-replicated state, including their order, and so are the groups' turns. Everything else is derived.
+`fresh`, `waiting`, `aside`, `delayed`, `leased`, `marked`, `dead`, `notes`, `causes` and the keys
+are replicated state, including their order, and so are the turns. Everything else is derived.
 So is which records are packed: replicas may differ in that, and no outcome depends on it.
 
 Most queues never need most containers, which take 8 KiB even when empty. So a store shares the
@@ -18,51 +14,49 @@ Most queues never need most containers, which take 8 KiB even when empty. So a s
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from typing import cast
+from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from ...common.sorted_keys import SortedKeys
 from ...replica.idempotency import KeyedResults
-from ..messages import Lease, LeaseRow, Row
+from ..messages import Lease, Row
+from . import turns
 from .aside import Aside
 from .causes import Causes
 from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
-from .groups import Group, Groups
-from .keys import Keys
+from .group_delays import GroupDelays
+from .groups import Groups
+from .names import Names
 from .notes import NOTE_BIT, split
 from .order import Order
 from .packed.pages import PagedMap
 from .packed.pairs import SortedPairs
 from .packed.records import DEAD, DELAYED, NOTES, WAITING
 from .records import (
-    APART,
     MESSAGE_BYTES,
     RECORD_BYTES,
     TICK_BYTES,
     Batch,
     Record,
     SealedRow,
-    rank,
     size,
     text_memory,
 )
 from .schedule import Schedule
 from .sealed import SealedBatch
+from .stored_records import stored_row
 from .usage import Totals, Usage
-
-ID_MASK = (1 << 64) - 1
 
 SUSPECTS_MAX = 10_000
 """Suspects that may wait behind other messages. An excess goes first, so that it can shrink while
 the backlog stays on disk."""
 
-FRONT = -1
-"""A rank ahead of every other."""
+_EMPTY: Mapping[int, Any] = MappingProxyType({})
 
 
 class Shared(Totals):
@@ -80,6 +74,8 @@ class Shared(Totals):
         self.ttl: Deadlines[Schedule] = Deadlines()
         self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
+        self.newly_marked: dict[str, list[int]] = {}
+        """By queue: the messages that were marked since the plugin last looked."""
         self.keyed = KeyedResults()
         """The replica replaces it with its own."""
         self.unreadable: dict[int, tuple[int, ...]] = {}
@@ -109,7 +105,9 @@ class Unused:
         self.groups = Groups(usage)
         self.aside = Aside()
         self.causes = Causes(usage)
-        self.keys = Keys(usage)
+        self.names = Names(usage)
+        self.group_delays = GroupDelays("", Deadlines(), usage)
+        self.marked: dict[int, bool] = {}
 
 
 UNUSED = Unused()
@@ -119,11 +117,12 @@ class MessageStore:
     """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
 
     __slots__ = (
-        "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_order",
+        "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_names", "dead_order",
         "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "further",
-        "group_concurrency", "groups", "holders", "in_flight", "keys", "leased", "name", "notes",
-        "order", "pinned", "pinned_bytes", "ready_times", "retrying", "returned", "running",
-        "shared", "streams", "suspects", "suspects_held", "ttls", "usage", "waiting",
+        "group_concurrency", "group_delays", "group_order", "groups", "heads", "holders",
+        "in_flight", "is_ordered", "leased", "marked", "name", "names", "notes", "order", "pinned",
+        "pinned_bytes", "ready_times", "retrying", "returned", "running", "shared", "streams",
+        "suspects", "suspects_held", "ttls", "turns", "usage", "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
@@ -131,10 +130,14 @@ class MessageStore:
         self.shared = shared
         self.usage = Usage(shared)
         self.causes = UNUSED.causes
-        self.keys = UNUSED.keys
+        self.names = self.dead_names = UNUSED.names
         self.group_concurrency = 1
+        self.group_order = self.is_ordered = True
+        """The setting, and whether a delayed member then holds up its group."""
         self.bytes = 0
         self.leased: dict[int, Record] = {}
+        self.marked = UNUSED.marked
+        """The leased messages that never start again. True if cancelled, and False if replaced."""
         self.dead = self.notes = UNUSED.records
         self.dead_order = UNUSED.pairs
         """The id of each dead letter. As in `ready_times`, the second number is unused."""
@@ -161,12 +164,16 @@ class MessageStore:
         self.aside = UNUSED.aside
         self.waiting = self.delayed = UNUSED.records
         self.ttls = self.delays = UNUSED.schedule
+        self.group_delays = UNUSED.group_delays
+        """`delays` has only those of the messages without a group."""
         self.ready_times = UNUSED.pairs
         """When each waiting record was put or came due. `order` need not start with the oldest."""
-        self.order = UNUSED.order
+        self.order = self.heads = UNUSED.order
+        self.turns: Mapping[int, int] = _EMPTY
+        """By level of priority: the turn of the messages without a group."""
         self.suspects = UNUSED.suspects
         self.retrying = 0
-        """Waiting and delayed messages that have been delivered before."""
+        """Waiting and delayed messages that have failed before."""
         self.returned = 0
         """Those that have come back from a lease in any way."""
         self.groups = UNUSED.groups
@@ -189,8 +196,13 @@ class MessageStore:
     @property
     def available(self) -> int:
         """Ready messages that may be leased to any consumer now."""
-        ranked = self.order.count
+        ranked = self.order.count + self.heads.count
         return self.fresh.count + (ranked and ranked + self.further)
+
+    @property
+    def ranked(self) -> int:
+        """The records that may be leased next, besides suspects."""
+        return self.order.count + self.heads.count
 
     @property
     def excess_suspects(self) -> int:
@@ -212,7 +224,7 @@ class MessageStore:
         self.waiting = PagedMap(WAITING, self.usage)
         self.ttls = Schedule(self.name, self.shared.ttl)
         self.ready_times = SortedPairs("QB")
-        self.order = Order()
+        self.order, self.heads = Order(), Order()
         self.suspects = SortedKeys()
 
     def _build_delayed(self) -> None:
@@ -239,27 +251,46 @@ class MessageStore:
             self.causes = Causes(self.usage)
         return self.causes
 
-    def own_keys(self) -> Keys:
-        """`keys`, for adding to them."""
-        if self.keys is UNUSED.keys:
-            self.keys = Keys(self.usage)
-        return self.keys
+    def own_names(self) -> Names:
+        """`names`, for adding to them."""
+        if self.names is UNUSED.names:
+            self.names = Names(self.usage)
+        return self.names
+
+    def own_dead_names(self) -> Names:
+        if self.dead_names is UNUSED.names:
+            self.dead_names = Names(self.usage)
+        return self.dead_names
+
+    def own_groups(self) -> Groups:
+        if self.groups is UNUSED.groups:
+            self.groups = Groups(self.usage)
+        return self.groups
+
+    def _own_group_delays(self) -> GroupDelays:
+        if self.group_delays is UNUSED.group_delays:
+            self.group_delays = GroupDelays(self.name, self.shared.delays, self.usage)
+        return self.group_delays
 
     def trim(self) -> None:
         """Give up the memory of the containers that are empty."""
         if not self.waiting.count:
             self.waiting, self.ready_times = UNUSED.records, UNUSED.pairs
             self.ttls, self.order, self.suspects = UNUSED.schedule, UNUSED.order, UNUSED.suspects
+            self.heads = UNUSED.order
         if not self.delayed.count:
             self.delayed, self.delays = UNUSED.records, UNUSED.schedule
+            self.group_delays = UNUSED.group_delays
         if not self.waiting.count and not self.delayed.count:
             self.groups = UNUSED.groups
         if not self.dead.count:
             self.clear_dead()
         if not self.aside.count:
             self.aside = UNUSED.aside
-        if not self.keys.by_id.count:
-            self.keys = UNUSED.keys
+        if not self.names:
+            self.names = UNUSED.names
+        if not self.marked:
+            self.marked = UNUSED.marked
         if not self.causes.live and not self.causes.dead.count:
             self.causes = UNUSED.causes
         for table in (
@@ -268,6 +299,15 @@ class MessageStore:
         ):  # fmt: skip
             if not table:
                 table.clear()  # an emptied dict keeps its table
+
+    def add(self, record: Record) -> None:
+        """Count a new record, before its `put_*`."""
+        self.usage.add_record(record)
+        if record.row.group:
+            self.own_names().add_group(record)
+
+    def key_of(self, message: int) -> str:
+        return self.names.keys.get(message) or self.dead_names.keys.get(message) or ""
 
     # --- ready ----------------------------------------------------------------------------------
 
@@ -307,6 +347,12 @@ class MessageStore:
         """The record of a ready or delayed message."""
         return self.waiting.get(message) or self.delayed.get(message)
 
+    def find_unleased(self, message: int) -> Record | None:
+        """As `unleased`, also for a message that has no record."""
+        return (
+            None if message in self.leased else self.unleased(message) or self.find_fresh(message)
+        )
+
     def take_unleased(self, record: Record) -> None:
         """Take a ready or delayed record."""
         if record.id in self.delayed:
@@ -319,16 +365,16 @@ class MessageStore:
             self._build_waiting()
         self.waiting.add(record.id, record)
         self.ready_times.add(record.due_us or record.at_us)
-        self.retrying += record.deliveries > 0
+        self.retrying += record.has_failed
         self.returned += record.was_leased
         row = record.row
         self.bytes += (total := size(row))
         if row.ttl_us:
             self.ttls.add(record.expires_us, record.id)
         if row.group:
-            self._join_group(record, 1, total)
+            turns.join_group(self, record, 1, total)
         else:
-            self._rank(record)
+            turns.add_rank(self, record)
 
     def put_all_waiting(self, records: Sequence[Record], total: int) -> None:
         """As `put_waiting` for sealed records of `total` bytes, without groups or suspects."""
@@ -336,7 +382,7 @@ class MessageStore:
             self._build_waiting()
         self.waiting.extend([record.id for record in records], records)
         self.ready_times.add_all([(record.due_us or record.at_us, 0) for record in records])
-        self.retrying += sum([record.deliveries > 0 for record in records])
+        self.retrying += sum([record.has_failed for record in records])
         self.returned += sum([record.was_leased for record in records])
         self.bytes += total
         self.ttls.add_all([(one.expires_us, one.id) for one in records if one.row.ttl_us])
@@ -346,58 +392,27 @@ class MessageStore:
         """With a `turn`, the rest of its group waits for that."""
         self.waiting.remove(record.id, record)
         self.ready_times.remove(record.due_us or record.at_us)
-        self.retrying -= record.deliveries > 0
+        self.retrying -= record.has_failed
         self.returned -= record.was_leased
         row = record.row
         self.bytes -= (total := size(row))
         if row.ttl_us:
             self.ttls.drop(record.expires_us, record.id)
         if row.group:
-            self._leave_group(record, 1, total, turn)
+            turns.leave_group(self, record, 1, total, turn)
         else:
-            self._unrank(record)
+            turns.remove_rank(self, record)
 
     def lease_waiting(self, record: Record, leased: Record, turn: int) -> None:
         """In this order, the next of its group is not unpacked and offered in between."""
         self.put_leased(leased)
         self.take_waiting(record, turn)
 
-    def _rank(self, record: Record, turn: int = 0) -> None:
-        if record.reason:
-            self.suspects.add(suspect_key(record))
-        else:
-            self.order.add(record, turn)
-
-    def _unrank(self, record: Record, turn: int = 0) -> None:
-        if self.aside.files and self.aside.discard_record(record):
-            return
-        if record.reason:
-            self.suspects.remove(suspect_key(record))
-        else:
-            self.order.remove(record, turn)
-
-    def turn_of(self, record: Record) -> int:
-        return self.groups[record.row.group].turn if record.row.group else 0
-
-    def next_waiting(self, client: int) -> tuple[int, Record] | None:
-        """The first record that may be leased to this client, and its rank."""
-        first = self.order.first if self.order.count else None
-        if self.suspects and client not in self.suspects_held:
-            key = self.suspects.first
-            position = FRONT if self.excess_suspects else key >> 64
-            if first is None or position < first[0]:
-                return position, self.waiting[key & ID_MASK]
-        return None if first is None else (first[0], self.waiting[first[1]])
-
-    def suspect_ranks(self) -> Iterator[int]:
-        excess = self.excess_suspects
-        return (FRONT if n < excess else key >> 64 for n, key in enumerate(self.suspects))
-
     # --- unreadable -----------------------------------------------------------------------------
 
     def set_aside(self, record: Record) -> None:
         """Stop offering a ranked record."""
-        self._unrank(record, self.turn_of(record))
+        turns.remove_rank(self, record, turns.turn_of(self, record))
         self._own_aside().add_record(record)
 
     def set_fresh_aside(self) -> bool:
@@ -413,7 +428,7 @@ class MessageStore:
         for priority, batch in taken.batches:
             self.fresh.put_sealed(priority, batch)
         for record in map(self.waiting.__getitem__, taken.ids):
-            self._rank(record, self.turn_of(record))
+            turns.add_rank(self, record, turns.turn_of(self, record))
 
     # --- delayed --------------------------------------------------------------------------------
 
@@ -421,12 +436,15 @@ class MessageStore:
         if self.delayed is UNUSED.records:
             self._build_delayed()
         self.delayed.add(record.id, record)
-        self.retrying += record.deliveries > 0
+        self.retrying += record.has_failed
         self.returned += record.was_leased
         self.bytes += size(record.row)
-        self.delays.add(record.due_us, record.id)
-        if record.row.group and record.row.delay_us != APART:
-            self._join_group(record)
+        if not record.row.group:
+            self.delays.add(record.due_us, record.id)
+            return
+        self._own_group_delays().add(record)
+        if not record.is_apart:
+            turns.join_group(self, record)
 
     def put_all_delayed(self, records: Sequence[Record], total: int) -> None:
         """As `put_delayed` for records of `total` bytes, without groups. Either all of them are
@@ -434,19 +452,22 @@ class MessageStore:
         if self.delayed is UNUSED.records:
             self._build_delayed()
         self.delayed.extend([record.id for record in records], records)
-        self.retrying += sum([record.deliveries > 0 for record in records])
+        self.retrying += sum([record.has_failed for record in records])
         self.returned += sum([record.was_leased for record in records])
         self.bytes += total
         self.delays.add_all([(record.due_us, record.id) for record in records])
 
     def take_delayed(self, record: Record) -> None:
         self.delayed.remove(record.id, record)
-        self.retrying -= record.deliveries > 0
+        self.retrying -= record.has_failed
         self.returned -= record.was_leased
         self.bytes -= size(record.row)
-        self.delays.drop(record.due_us, record.id)
-        if record.row.group and record.row.delay_us != APART:
-            self._leave_group(record)
+        if not record.row.group:
+            self.delays.drop(record.due_us, record.id)
+            return
+        self.group_delays.drop(record)
+        if not record.is_apart:
+            turns.leave_group(self, record)
 
     # --- leased ---------------------------------------------------------------------------------
 
@@ -481,10 +502,10 @@ class MessageStore:
         self.shared.due.add(record.due_us, record.id, self)
         self._holder(record.client, record.consumer)[record.token] = record.id
         self.clients[record.client] = self.clients.get(record.client, 0) + 1
-        if record.reason:
+        if record.suspicion:
             self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
         if record.row.group:
-            self._count_in_flight(record.row.group, 1)
+            turns.count_in_flight(self, record.row.group, 1)
 
     def renew_leased(self, record: Record, renewed: Record) -> None:
         """Replace a lease by one with the same holder and token."""
@@ -509,14 +530,23 @@ class MessageStore:
             del self.holders[key]
             self.streams.pop(key, None)
         self.running.pop(record.id, None)
+        if self.marked:
+            self.marked.pop(record.id, None)
         if left := self.clients[record.client] - 1:
             self.clients[record.client] = left
         else:
             del self.clients[record.client]
-        if record.reason and (held := self.suspects_held.pop(record.client) - 1):
+        if record.suspicion and (held := self.suspects_held.pop(record.client) - 1):
             self.suspects_held[record.client] = held
         if record.row.group:
-            self._count_in_flight(record.row.group, -1)
+            turns.count_in_flight(self, record.row.group, -1)
+
+    def mark(self, message: int, *, is_cancelled: bool) -> None:
+        """Have a leased message deleted when its lease ends."""
+        if self.marked is UNUSED.marked:
+            self.marked = {}
+        self.marked[message] = is_cancelled
+        self.shared.newly_marked.setdefault(self.name, []).append(message)
 
     def _holder(self, client: int, consumer: int) -> dict[int, int]:
         key = (client, consumer)
@@ -532,7 +562,8 @@ class MessageStore:
             self._build_dead()
         self.dead.add(record.id, record)
         self.dead_order.add(record.id)
-        self.keys.discard(record.id)
+        if (key := self.names.remove(record)) or record.row.group:
+            self.own_dead_names().add(record, key)
         self.causes.mark_dead(record.id)
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
@@ -543,6 +574,9 @@ class MessageStore:
             self._build_dead()
         self.dead.extend([record.id for record in records], records)
         self.dead_order.add_all([(record.id, 0) for record in records])
+        for record in records:
+            if record.row.group:
+                self.own_dead_names().add_group(record)
         self.usage.add_fixed(sum([text_memory(record.reason) for record in records]))
         self._reset_dead_timer()
 
@@ -571,6 +605,8 @@ class MessageStore:
             self.usage.drop_record(note)
         self.dead.remove(record.id, record)
         self.dead_order.remove(record.id)
+        if (key := self.dead_names.remove(record)) or record.row.group:
+            self.own_names().add(record, key)
         self.causes.drop(record.id)
         self.usage.add_fixed(-text_memory(record.reason))
         self._reset_dead_timer()
@@ -578,7 +614,7 @@ class MessageStore:
     def clear_dead(self) -> None:
         """Detach the dead letters."""
         self.dead = self.notes = UNUSED.records
-        self.dead_order = UNUSED.pairs
+        self.dead_order, self.dead_names = UNUSED.pairs, UNUSED.names
         self._reset_dead_timer()
 
     def set_dead_retention(self, retention_us: int) -> None:
@@ -618,7 +654,7 @@ class MessageStore:
             row = record.row
             if type(row) is SealedRow:
                 continue
-            sealed = builder.seal(row)
+            sealed = builder.seal(stored_row(record))
             container[message] = replace(record, row=sealed)
             moved.append(record)
             sealed_rows.append(sealed)
@@ -633,7 +669,8 @@ class MessageStore:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
         for container in (self.waiting, self.delayed, self.dead, self.notes, self.causes.dead):
             container.pack(sealed)
-        self.keys.by_id.pack()
+        self.names.keys.pack()
+        self.dead_names.keys.pack()
         self.trim()
 
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
@@ -653,11 +690,16 @@ class MessageStore:
 
     def forget(self, record: Record) -> None:
         """Remove a record for good, after its `take_*`."""
-        self.usage.drop_record(record)
+        self.forget_all((record,))
+
+    def forget_all(self, records: Sequence[Record]) -> None:
+        self.usage.drop_records(records)
         if self.causes.live:
-            self.causes.drop_live(record.id)
-        if self.keys.by_id.count:
-            self.keys.discard(record.id)
+            for record in records:
+                self.causes.drop_live(record.id)
+        if self.names is not UNUSED.names:
+            for record in records:
+                self.names.remove(record)
 
     def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
         """Drop some of the oldest messages that could be leased: at most `count`, stopping once
@@ -667,13 +709,17 @@ class MessageStore:
             self.bring_back(file, min(self.aside.files[file]))
         below, offered = self.oldest_offered()
         if self.fresh.count and self.fresh.oldest()[0] < below:
-            if (block := self.fresh.take_block(count, bytes_max, below)) is not None:
+            has_keys = self.names.keys.count > 0
+            if not has_keys and (block := self.fresh.take_block(count, bytes_max, below)):
                 self.bytes -= block.total
                 self.usage.add_fixed(-block.memory)
                 self.usage.drop_sealed(block, block.count, block.total)
                 return block.count
             taken = self.fresh.take_oldest(count, bytes_max, below)
             self.bytes -= taken.total
+            for batch in taken.batches if has_keys else ():
+                for message in range(batch.first, batch.first + len(batch.rows)):
+                    self.names.remove_key(message)
             if taken.index_bytes is None:
                 self.usage.add_rows(taken.batches[0].rows, taken.total, -1)
             else:
@@ -697,109 +743,6 @@ class MessageStore:
         self.forget(record)
         return True
 
-    # --- groups ---------------------------------------------------------------------------------
-
-    def set_group_concurrency(self, concurrency: int) -> None:
-        """A change visits the groups that have leases, and those that a delay may hold up."""
-        if concurrency != self.group_concurrency:
-            changes_order = 1 in (concurrency, self.group_concurrency)
-            held_up = self.groups.partly_delayed() if changes_order else []
-            self.group_concurrency = concurrency
-            self.further = self.groups.sum_behind(concurrency - 1)
-            for name in dict.fromkeys([*self.in_flight, *held_up]):
-                if (group := self.groups.open(name)) is not None:
-                    self._on_group_changed(group, name)
-
-    def count_freed_by(self, acks: Iterable[LeaseRow]) -> int:
-        """How many more messages would be `available` after these acks. It may count one that a
-        delay holds up."""
-        acked: Counter[str] = Counter()
-        for message, token in acks:
-            if (record := self.leased.get(message)) is not None and record.token == token:
-                acked[record.row.group] += 1
-        freed = 0
-        for name, count in acked.items():
-            if (group := self.groups.get(name)) is not None:
-                freed += min(count, group.ready - group.behind - bool(group.offered))
-        return freed
-
-    def set_turn(self, name: str, turn: int) -> None:
-        """Let a group's next message rank no earlier than `turn`."""
-        if (group := self.groups.open(name)) is not None:
-            self._set_turn(group, turn)
-            self._on_group_changed(group, name)
-
-    def _set_turn(self, group: Group, turn: int) -> None:
-        if group.offered:
-            self._unrank(self.waiting[group.offered], group.turn)
-            group.offered = 0
-        self.groups.set_turn(group, turn)
-
-    def _join_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
-        if self.groups is UNUSED.groups:
-            self.groups = Groups(self.usage)
-        group = self.groups.join(record, is_delayed=not ready)
-        self._count_ready(group, record.row, ready, ready_bytes)
-        self._on_group_changed(group, record.row.group)
-
-    def _leave_group(
-        self, record: Record, ready: int = 0, ready_bytes: int = 0, turn: int = 0
-    ) -> None:
-        group = self.groups.leave(record, is_delayed=not ready)
-        self._count_ready(group, record.row, -ready, -ready_bytes)
-        if group.offered == record.id:
-            self._unrank(record, group.turn)
-            group.offered = 0
-        if group.members.count:
-            if turn:
-                self._set_turn(group, turn)
-            self._on_group_changed(group, record.row.group)
-
-    def _count_ready(self, group: Group, row: Row, count: int, total: int) -> None:
-        group.ready += count
-        group.ready_bytes += total
-        if group.is_delayed:
-            self.behind_delay += count
-        if row.group in self.in_flight:
-            self.pinned += count
-            self.pinned_bytes += total
-
-    def _count_in_flight(self, name: str, change: int) -> None:
-        before = self.in_flight.pop(name, 0)
-        if after := before + change:
-            self.in_flight[name] = after
-        if (group := self.groups.open(name)) is not None:
-            if not (before and after):
-                self.pinned += change * group.ready
-                self.pinned_bytes += change * group.ready_bytes
-            self._on_group_changed(group, name)
-
-    def _on_group_changed(self, group: Group, name: str) -> None:
-        self._offer(group, name)
-        if self.usage.sealed and name not in self.in_flight:
-            self.groups.pack(name)
-
-    def _offer(self, group: Group, name: str) -> None:
-        """Offer the first of the group, if it may be leased, and no other."""
-        free = self.group_concurrency - self.in_flight.get(name, 0)
-        head, is_delayed = group.head(self.group_concurrency == 1) if free > 0 else (0, False)
-        if is_delayed != group.is_delayed:
-            group.is_delayed = is_delayed
-            self.behind_delay += group.ready if is_delayed else -group.ready
-        wanted = 0 if is_delayed else head
-        most = free if name in self.in_flight else group.ready
-        if (behind := min(most, group.ready) - 1 if wanted else 0) != group.behind:
-            places = self.group_concurrency - 1
-            self.further += min(behind, places) - min(group.behind, places)
-            self.groups.set_behind(group, behind)
-        if wanted == group.offered:
-            return
-        if group.offered:
-            self._unrank(self.waiting[group.offered], group.turn)
-        if wanted:
-            self._rank(self.waiting[wanted], group.turn)
-        group.offered = wanted
-
     # --- inspection -----------------------------------------------------------------------------
 
     def oldest_ready_us(self) -> int | None:
@@ -814,9 +757,9 @@ class MessageStore:
     def oldest_offered(self) -> tuple[int, Record | None]:
         """The lowest position in `order` and its record, or the next suspect if that is older. Only
         each priority's first can be it."""
-        heads = self.order.heads()
+        heads = self.order.heads() + self.heads.heads()
         if self.suspects:
-            heads.append((suspect := self.suspects.first & ID_MASK, suspect))
+            heads.append((suspect := self.suspects.first & turns.ID_MASK, suspect))
         position, message = min(heads, default=(UNLIMITED, 0))
         return position, self.waiting.get(message)
 
@@ -837,10 +780,3 @@ class MessageStore:
     def records(self) -> Iterator[Record]:
         for container in (self.waiting, self.delayed, self.leased, self.dead, self.notes):
             yield from container.values()
-
-
-def suspect_key(record: Record) -> int:
-    """Its rank, then its id. After its first redelivery, a suspect ranks as if it had been put
-    when it was last leased; tokens and ids are on one scale."""
-    position = record.token if record.deliveries > 1 and record.token else record.position
-    return rank(record.row.priority, position) << 64 | record.id

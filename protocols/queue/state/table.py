@@ -22,7 +22,6 @@ from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica.body_files import Blocks, BodyFile
 from ...replica.replica import Replica
 from ..messages import (
-    BLOCK,
     IDS_PER_OPERATION,
     ROOM,
     STALE,
@@ -54,6 +53,7 @@ from ..messages import (
     ListSchedules,
     MarkUnreadable,
     Peek,
+    PeekMatches,
     Processed,
     Purge,
     Put,
@@ -68,6 +68,7 @@ from ..messages import (
     ReportBusy,
     RescheduleMessages,
     ResolveByCause,
+    Retry,
     RunSchedule,
     Scheduled,
     ScheduleList,
@@ -88,26 +89,46 @@ from ..messages import (
 )
 from ..migration.operations import EndDelays
 from ..settings import Sources
-from . import edits, held_delays, invariants, snapshot
+from . import (
+    dead_letters,
+    edits,
+    expiring,
+    invariants,
+    leasing,
+    passed_delays,
+    putting,
+    settling,
+    snapshot,
+)
 from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded
 from .files import FileBuilder, compact_block
-from .migration import inheritance
+from .migration import inheritance, old_entries
 from .peeking import peek
 from .queue import Queue
-from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, SealedRow
+from .records import CONSUMERS_MAX, QUEUES_MAX, SealedRow
 from .store import MessageStore, Shared
 
 STATS_MAX = 1_000
-
-POSTPONED_US = 100_000
-"""Delays that a queue holds back are reported again after this time."""
 
 NO_QUEUE = Failure(Code.NO_QUEUE, "there is no such queue; declare it first")
 TABLE_FULL = Failure(
     Code.NO_ROOM, f"the partition has {QUEUES_MAX} queues; delete some or use another name"
 )
 _NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
+
+_CHANGES: dict[type[Any], Callable[[Queue, Moment, Any], Result]] = {
+    Retry: lambda queue, moment, retry: Settled((settling.retry(queue, moment, retry),)),
+    Recall: lambda queue, moment, recall: Processed(settling.recall(queue, moment, recall)),
+    CancelMessages: edits.edit,
+    RescheduleMessages: edits.edit,
+    Redrive: dead_letters.redrive,
+    ResolveByCause: dead_letters.resolve_by_cause,
+    Discard: lambda queue, _, discard: Counted(dead_letters.discard(queue.store, discard.ids)),
+    DropDeadLetters: old_entries.drop_dead_letters,
+    EndDelays: old_entries.end_delays,
+}
+"""The operations that need only their queue."""
 
 
 class QueueTable(StateMachine):
@@ -134,27 +155,20 @@ class QueueTable(StateMachine):
             Settle: self._settle,
             SettleOwn: self._settle,
             SettleNamed: self._settle,
-            Discard: self._discard,
-            DropDeadLetters: self._drop_dead_letters,
-            EndDelays: self._end_delays,
-            CancelMessages: self._edit,
-            RescheduleMessages: self._edit,
             PutSchedule: self._put_schedule,
             DeleteSchedule: self._delete_schedule,
             RunSchedule: self._run_schedule,
-            Purge: self._purge,
             DeleteQueue: self._delete,
-            Redrive: self._redrive,
-            ResolveByCause: self._resolve_by_cause,
             Lease: self._lease,
             Take: self._take,
             Expire: self._expire,
-            Recall: self._recall,
             Seal: self._seal,
             Compact: self._compact,
             MarkUnreadable: self._mark_unreadable,
             RecordLeases: lambda moment, operation: RecordedLeases(operation.leases),
             GiveUpBodies: lambda moment, operation: _NOT_READ,
+            Purge: self._purge,
+            **dict.fromkeys(_CHANGES, self._change),
         }
 
     def attach(self, replica: Replica) -> None:
@@ -189,7 +203,7 @@ class QueueTable(StateMachine):
             return FoundMessages(queue.store.may_hold(query.ids))
         if type(query) is ListSchedules:
             return queue.schedules.page(query.after) if queue.schedules else ScheduleList(())
-        assert type(query) is Peek, query
+        assert isinstance(query, Peek | PeekMatches), query
         selected = peek(queue.store, query, moment, moment.real_time_us)
         rows = [record.row for record in selected.records]
         return _NOT_READ if SealedRow in map(type, rows) else selected.result(rows)
@@ -284,19 +298,16 @@ class QueueTable(StateMachine):
         if queue is None or operation.expects & ~queue.declared:
             return NO_QUEUE
         self.dirty[queue.name] = None
-        if (operation.leaves or operation.leaves_bytes) and queue.settings.on_full == BLOCK:
-            queue.leaves = operation.leaves, operation.leaves_bytes
-            result = self._put(moment, replace(operation, leaves=0, leaves_bytes=0))
-            queue.leaves = None
-            return result
-        if operation.key:
-            return edits.put_with_key(queue, moment, operation)
+        if operation.key and not moment.supports(features.WHOLE_JOBS):
+            return old_entries.put_with_key(queue, moment, operation)
+        if operation.key or operation.options:
+            return putting.put(queue, moment, operation)
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
             return stored
         if moment.digest and queue.dedup.entries:
             rows = queue.dedup.as_first_sent(operation.rows, moment.digest)
-            operation = Put(queue.name, rows, operation.atomic)
-        return queue.put(moment, operation)
+            operation = replace(operation, rows=rows)
+        return putting.put(queue, moment, operation)
 
     def _settle(self, moment: Moment, operation: Settle) -> Result:
         queue = self.queues.get(operation.queue)
@@ -304,61 +315,25 @@ class QueueTable(StateMachine):
             return Settled((STALE,) * len(operation.rows))
         self.dirty[queue.name] = None
         if type(operation) is SettleNamed:
-            settle = queue.settle_own if operation.own else queue.settle
-            return Settled(settle(moment, operation.rows, clip(operation.worker, NAME_BYTES_MAX)))
+            settle = settling.settle_own if operation.own else settling.settle
+            worker = clip(operation.worker, NAME_BYTES_MAX)
+            return Settled(settle(queue, moment, operation.rows, worker))
         if type(operation) is SettleOwn:
-            return Settled(queue.settle_own(moment, operation.rows))
-        return Settled(queue.settle(moment, operation.rows))
+            return Settled(settling.settle_own(queue, moment, operation.rows))
+        return Settled(settling.settle(queue, moment, operation.rows))
 
-    def _discard(self, moment: Moment, operation: Discard) -> Result:
+    def _change(self, moment: Moment, operation: Any) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
         self.dirty[queue.name] = None
-        return Counted(queue.discard(operation.ids))
-
-    def _drop_dead_letters(self, moment: Moment, operation: DropDeadLetters) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        return Processed(queue.drop_dead_letters(moment, operation.count, operation.kept))
-
-    def _end_delays(self, moment: Moment, operation: EndDelays) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        return Counted(queue.end_delays(moment, operation.ids))
-
-    def _edit(self, moment: Moment, operation: CancelMessages | RescheduleMessages) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        if isinstance(operation, CancelMessages):
-            return Counted(edits.cancel(queue, operation))
-        return Counted(edits.reschedule(queue, moment, operation))
-
-    def _redrive(self, moment: Moment, operation: Redrive) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        return queue.redrive(moment.real_time_us, operation)
-
-    def _resolve_by_cause(self, moment: Moment, operation: ResolveByCause) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        return queue.resolve_by_cause(moment.real_time_us, operation)
+        return _CHANGES[type(operation)](queue, moment, operation)
 
     def _lease(self, moment: Moment, operation: Lease) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        expired, count = queue.expired, queue.lease(moment, operation)
+        expired, count = queue.expired, leasing.lease(queue, moment, operation)
         if queue.expired > expired:
             self.dirty[queue.name] = None
         return Leased(moment.number * IDS_PER_OPERATION, count)
@@ -369,7 +344,7 @@ class QueueTable(StateMachine):
             return Taken(0)
         self.dirty[queue.name] = None
         lease = Lease(queue.name, moment.client, take.consumer, take.count, begun=True)
-        return Taken(queue.lease(moment, lease))
+        return Taken(leasing.lease(queue, moment, lease))
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
@@ -380,19 +355,13 @@ class QueueTable(StateMachine):
                 continue
             if not message:
                 queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
-            elif not queue.expire(moment, message, deadline_us, workers.get(message, ""), count):
+            elif not expiring.expire(
+                queue, moment, message, deadline_us, workers.get(message, ""), count
+            ):
                 continue
             self.dirty[name] = None
             count += 1
         return Processed(count)
-
-    def _recall(self, moment: Moment, operation: Recall) -> Result:
-        queue = self.queues.get(operation.queue)
-        if queue is None:
-            return NO_QUEUE
-        self.dirty[queue.name] = None
-        client, consumer = operation.client, operation.consumer
-        return Processed(queue.recall(moment, client, consumer, operation.up_to, STEP))
 
     # --- schedules ------------------------------------------------------------------------------
 
@@ -422,7 +391,7 @@ class QueueTable(StateMachine):
         if queue is None or queue.schedules is None:
             return Processed(0)
         if (row := queue.schedules.advance(run, message)) is not None:
-            queue.put_record(message, row, moment)
+            putting.put_record(queue, message, row, moment, delay_us=0)
         self._on_schedule_changed(queue, run.name)
         return Processed(int(row is not None))
 
@@ -498,24 +467,21 @@ class QueueTable(StateMachine):
 
     def _passed_in_turn(
         self, real_us: int, limit: int, delay_ration: Callable[[Queue], int | None]
-    ) -> Iterator[tuple[str, int, int]]:
+    ) -> list[tuple[str, int, int]]:
         """Take delays and ttls from each queue in turn, so that none waits for another's flood."""
         turns: deque[Iterator[tuple[str, int, int]]] = deque()
         for _, delays in self.shared.delays.due(real_us, limit):
             queue = self.queues[delays.queue]
-            if (most := delay_ration(queue)) is None:
-                delays.search = None
-                turns.append(delays.passed(real_us))
-            else:
-                delays.postpone(real_us + POSTPONED_US)
-                turns.append(held_delays.of_idle_groups(queue.store, real_us, most))
+            store, ration = queue.store, delay_ration(queue)
+            turns += passed_delays.sources(store, delays, real_us, limit, ration)
         turns += (ttls.passed(real_us) for _, ttls in self.shared.ttl.due(real_us, limit))
-        while turns and limit > 0:
+        found: dict[tuple[str, int, int], None] = {}
+        while turns and len(found) < limit:
             rows = turns.popleft()
             if (row := next(rows, None)) is not None:
-                yield row
+                found[row] = None
                 turns.append(rows)
-                limit -= 1
+        return list(found)
 
     def _is_live(self, store: MessageStore) -> bool:
         queue = self.queues.get(store.name)

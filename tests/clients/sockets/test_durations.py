@@ -69,6 +69,7 @@ def test_every_duration_may_be_a_timedelta(cluster):
         assert call(queue, "schedule", "tick", b"").every == 60
         queue.put_many([b"a", b"b"], ttl=MINUTE, timeout=MINUTE, delay=timedelta(0))
         call(call(queue, "get"), "release", duration=INSTANT)
+        call(call(queue, "get"), "retry", duration=INSTANT)
         call(call(queue, "get"), "nack")
         call(call(queue, "get_many", 1)[0], "extend")
         queue.configure(visibility=2 * MINUTE)

@@ -31,6 +31,7 @@ from coterie.protocols.queue.messages import (
     QueueSettings,
     Redrive,
     ReportBusy,
+    RescheduleMessages,
     Row,
     Settle,
     Settlement,
@@ -171,7 +172,8 @@ def test_blocked_groups_are_listed_with_their_heads():
         heads.append(env.receive(consumer=len(heads), begun=group != "c"))
         env.pass_time(1)
     env.settle(heads[1], NACK, HOUR)
-    later, _ = env.request(put(b"1", group="d", delay_us=HOUR), put(b"2", group="d"))
+    later, _ = env.request(put(b"1", group="d"), put(b"2", group="d"))
+    env.request(RescheduleMessages("q", later.ids, delay_us=HOUR))
     env.request(put(b"1", b"2", group="free"), put(b"1", group="lone", delay_us=HOUR))
     assert env.activity().groups == (
         GroupRow("a", 2, heads[0].id, "running", 3 * SECOND, 1, "w7"),

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coterie.protocols.queue.messages import DROP_OLDEST, Put, Row
-from coterie.protocols.queue.state import queue
+from coterie.protocols.queue.state import putting
 from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.queue_partition import SECOND, Partition
@@ -53,7 +53,7 @@ def history(version, limits):
 @pytest.mark.parametrize("limits", LIMITS)
 def test_a_replica_that_puts_one_by_one_agrees(version, limits, monkeypatch):
     in_bulk = history(version, LIMITS[limits])
-    monkeypatch.setattr(queue, "BULK_MIN", 1 << 30)
+    monkeypatch.setattr(putting, "BULK_MIN", 1 << 30)
     assert history(version, LIMITS[limits]) == in_bulk
 
 

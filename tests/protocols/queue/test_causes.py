@@ -115,6 +115,7 @@ def test_an_older_cluster_keeps_no_causes(partition):
 def test_the_leader_logs_the_names_of_workers():
     leader = Harness()
     leader.plugin.identify = lambda client: (f"mailer-{client}", "address")
+    leader.elect()
     leader.request(Declare("q", QueueSettings()), put(b"a", b"b"))
     come(leader, credit=2, waiting=2)
     store = leader.table.queues["q"].store

@@ -12,7 +12,7 @@ from coterie.protocols.queue.messages import (
     Processed,
     Purge,
 )
-from coterie.protocols.queue.state import queue as queue_module
+from coterie.protocols.queue.state import dead_letters
 from coterie.protocols.queue.state.records import STEP
 
 from .test_space import consume
@@ -35,7 +35,7 @@ def fail_until_refused(env):
 
 @pytest.mark.parametrize("short", ["memory", "disk", MEMORY, DISK])
 def test_no_shortage_deletes_one(monkeypatch, short):
-    monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
+    monkeypatch.setattr(dead_letters, "DEAD_MAX", 2)
     env = Leader()
     env.put(*[b"x"] * 10)
     consume(env, 10, REJECTED)
@@ -105,7 +105,7 @@ def test_dead_letters_hold_a_backlog_back_only_once_no_memory_is_left(free, deli
     ("version", "kept"), [(rules.KEPT_DEAD_LETTERS, b"cba"), (7, b"cb")], ids=["new", "old"]
 )
 def test_only_an_old_log_drops_by_count(monkeypatch, version, kept):
-    monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
+    monkeypatch.setattr(dead_letters, "DEAD_MAX", 2)
     partition = Partition()
     partition.moment.cluster_version = version
     partition.declare()

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from coterie.protocols.queue.messages import DROP_OLDEST, Put, Row
-from coterie.protocols.queue.state import queue
+from coterie.protocols.queue.state import putting
 from coterie.protocols.queue.state.sealed import SealedBatch
 
 from support.queue_partition import Partition
@@ -30,7 +30,7 @@ def history_digest(seeds):
     """Hash the result of each put of random histories, and the snapshot after it."""
     digest = hashlib.sha256()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(queue, "STEP", 3)  # so that puts run out of drops
+        patch.setattr(putting, "STEP", 3)  # so that puts run out of drops
         for seed in range(seeds):
             rng = random.Random(seed)
             partition = Partition()

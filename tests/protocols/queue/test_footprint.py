@@ -22,7 +22,7 @@ from coterie.protocols.queue.messages import (
     SomeSettings,
 )
 from coterie.protocols.queue.state.groups import Groups
-from coterie.protocols.queue.state.keys import _PACKING, Keys
+from coterie.protocols.queue.state.names import _PACKING, Names
 from coterie.protocols.queue.state.packed.pages import PagedMap
 from coterie.protocols.queue.state.records import QUEUE_BYTES, Record
 from coterie.protocols.queue.state.schedules import Schedules
@@ -164,10 +164,10 @@ def groups_of(members):
 
 def keys_in_pages_of(entries):
     def build(usage, count):
-        keys = Keys(usage)
-        keys.by_id = PagedMap(_PACKING._replace(page_entries=entries), usage)
+        keys = Names(usage)
+        keys.keys = PagedMap(_PACKING._replace(page_entries=entries), usage)
         for number in range(count):
-            keys.add((1 << 40) + (number << 14), f"order/{number}")
+            keys.add_key((1 << 40) + (number << 14), f"order/{number}")
         return keys
 
     return build
@@ -179,7 +179,9 @@ def schedules_on_a_leader(usage, count):
         row = Row(BODY, headers=(("task", "report"),))
         sent = ScheduleRow(f"tenant/{number}", row, "30 2 * * *", "Europe/Berlin", 0, now_us)
         schedule = msgspec.msgpack.decode(msgspec.msgpack.encode(sent), type=ScheduleRow)
-        schedules.declare(msgspec.structs.replace(schedule, last_id=now_us), now_us + number)
+        schedules.declare(
+            msgspec.structs.replace(schedule, last_id=now_us), now_us // 10**6, now_us + number
+        )
         for retry_us in range(2):  # A timer's earlier time may stay in the heap.
             timers.set(("q", schedule.name), now_us + number - retry_us)
     return schedules, timers

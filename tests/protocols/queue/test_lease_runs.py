@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coterie.protocols.queue.messages import ACK, BEGIN, EXTEND, NACK, RELEASE, Settlement
-from coterie.protocols.queue.state import queue
+from coterie.protocols.queue.state import settling
 from coterie.protocols.queue.state.lease_runs import LeaseRun
 
 from support.queue_partition import SECOND, Partition
@@ -41,5 +41,5 @@ def test_a_history_is_the_same_without_runs(seed, monkeypatch):
     monkeypatch.setattr(LeaseRun, "take", lambda run: runs.append(take(run)))
     in_bulk = list(history(seed))
     assert runs
-    monkeypatch.setattr(queue, "RUN_MIN", 1_000_000)
+    monkeypatch.setattr(settling, "RUN_MIN", 1_000_000)
     assert in_bulk == list(history(seed))

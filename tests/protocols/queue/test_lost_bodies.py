@@ -249,7 +249,7 @@ def test_groups_and_places_are_kept_also_through_a_snapshot() -> None:
         replica.apply(MarkUnreadable(second, ()))
         replica.apply(MarkUnreadable(first, ()))
         bodies = [replica.row(one).body for one in replica.lease(9)]
-        assert bodies == [b"urgent", b"a", b"b", b"g1", b"c"]
+        assert bodies == [b"urgent", b"a", b"g1", b"b", b"c"]
 
 
 def test_a_missing_backlog_is_passed_in_steps_and_takes_no_memory() -> None:

@@ -41,8 +41,8 @@ from coterie.protocols.queue.messages import (
     WatchQueues,
 )
 from coterie.protocols.queue.plugin import EXPIRIES_MAX
+from coterie.protocols.queue.state.passed_delays import POSTPONED_US
 from coterie.protocols.queue.state.records import QUEUE_BYTES, STEP
-from coterie.protocols.queue.state.table import POSTPONED_US
 
 from support.backlog_leader import KIB, MEMORY, Leader
 from support.queue_leader import come, put, update_credit

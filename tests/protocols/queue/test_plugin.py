@@ -6,7 +6,7 @@ import pytest
 
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.plugin import CONTROL, Failure, Message
-from coterie.protocols.queue import plugin
+from coterie.protocols.queue import lingering, plugin
 from coterie.protocols.queue.delivery import consumers, dispatcher, starts
 from coterie.protocols.queue.messages import (
     ACK,
@@ -862,13 +862,13 @@ def test_unattended_acks_share_an_entry_after_a_short_wait(env: Harness) -> None
     come(env, credit=3)
     send_acks(env, UNATTENDED)
     assert env.table.queues["q"].acked == 0
-    env.pass_time(plugin.LINGER_S)
+    env.pass_time(lingering.LINGER_S)
     env.turn()
     assert env.table.queues["q"].acked == 3
 
 
 def test_few_unattended_acks_wait_together(env: Harness) -> None:
-    count = plugin.LINGERING_ROWS
+    count = lingering.LINGERING_ROWS
     env.request(put(*[b"a"] * count))
     come(env, credit=count)
     send_acks(env, UNATTENDED)
@@ -897,7 +897,7 @@ def test_a_recall_spares_a_message_that_was_begun_meanwhile(env: Harness) -> Non
     come(env, 1, waiting=0, begun=False)
     (held,) = env.table.queues["q"].store.leased.values()
     env.send(Settle("q", (Settlement(held.id, held.token, BEGIN),)))
-    env.pass_time(plugin.LINGER_S)
+    env.pass_time(lingering.LINGER_S)
     env.turn()
     assert env.port.responded() == [Settled((DONE,))]
     result = env.table.apply(env.group.replica.moment, Recall("q", 7, 1, held.token))

@@ -17,6 +17,7 @@ from coterie.protocols.queue.messages import (
     DeleteQueue,
     Put,
     QueueSettings,
+    RescheduleMessages,
     Row,
     Stored,
     WatchCondition,
@@ -254,8 +255,9 @@ def test_a_put_that_the_nodes_cannot_hold_stops_nobody(env):
 def test_a_put_that_waits_for_a_delay_stops_nobody(limit, group):
     env = FullQueue(**limit)
     env.free(LENGTH)
-    env.stores(NEWCOMER, group=group, delay_us=HOUR_US)
+    env.stores(NEWCOMER, group=group, delay_us=0 if group else HOUR_US)
     if group:
+        env.request(RescheduleMessages("q", group=group, delay_us=HOUR_US))
         env.stores(NEWCOMER, group=group)
     assert not env.watch(ANN, size=LENGTH, bytes=LENGTH).met
     assert env.stores(NEWCOMER) == 1

@@ -39,8 +39,7 @@ from coterie.protocols.queue.messages import (
     SomeSettings,
     Stored,
 )
-from coterie.protocols.queue.state import files, garbage, snapshot
-from coterie.protocols.queue.state import queue as queue_module
+from coterie.protocols.queue.state import files, garbage, leasing, snapshot
 
 from support.queue_partition import SECOND, VERBS, Partition
 
@@ -193,7 +192,7 @@ class Replicas:
 @pytest.mark.parametrize("seed", range(8))
 def test_sealing_changes_no_outcome(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(garbage, "STEP", 2)
-    monkeypatch.setattr(queue_module, "LEASE_BYTES", 70)
+    monkeypatch.setattr(leasing, "LEASE_BYTES", 70)
     monkeypatch.setattr(files, "BLOCK_ROWS", 7)
     monkeypatch.setattr(files, "WORK_MAX", 60)
     monkeypatch.setattr(snapshot, "CHUNK_RECORDS", 5)

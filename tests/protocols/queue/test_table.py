@@ -37,7 +37,7 @@ from coterie.protocols.queue.messages import (
     Stored,
     WatchCondition,
 )
-from coterie.protocols.queue.state import dedup, records
+from coterie.protocols.queue.state import dead_letters, dedup, putting, records
 from coterie.protocols.queue.state import queue as queue_module
 from coterie.protocols.queue.state.fresh import TAKEN_BYTES_MAX
 from coterie.protocols.replica.replica import Replica
@@ -523,7 +523,7 @@ def test_a_rejection_reason_is_truncated(partition: Partition) -> None:
     partition.settle("reject", a, reason="no such customer" + "!" * 2_000)
     (seen,) = partition.query(Peek("q", 10, dead=True)).messages
     assert seen.reason.startswith("no such customer")
-    assert len(seen.reason) == queue_module.REASON_MAX
+    assert len(seen.reason) == dead_letters.REASON_MAX
 
 
 def test_redrive_takes_the_given_ids_or_the_oldest(partition: Partition) -> None:
@@ -541,7 +541,7 @@ def test_redrive_takes_the_given_ids_or_the_oldest(partition: Partition) -> None
 
 
 def test_redriving_goes_on_in_steps(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.state.queue.STEP", 2)
+    monkeypatch.setattr("coterie.protocols.queue.state.dead_letters.STEP", 2)
     partition.put(*[b"%d" % n for n in range(5)])
     seen: list[bytes] = []
     step = Counted(0, more=True)
@@ -612,7 +612,7 @@ def test_dropping_the_oldest_is_counted(partition: Partition) -> None:
 
 
 def test_one_put_drops_only_so_many(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_module, "STEP", 3)
+    monkeypatch.setattr(putting, "STEP", 3)
     partition.declare("p", max_bytes=10, on_full=DROP_OLDEST)
     partition.put(*[b"x"] * 10, name="p")
     assert partition.put(b"y" * 9, name="p").failure.detail == (DROPPING,)

@@ -3,7 +3,13 @@
 import pytest
 
 from coterie.protocols.migration import rules
-from coterie.protocols.queue.messages import ConfigureSettings, Put, Row, SomeSettings
+from coterie.protocols.queue.messages import (
+    ConfigureSettings,
+    Put,
+    RescheduleMessages,
+    Row,
+    SomeSettings,
+)
 from coterie.protocols.queue.state.packed.names import PackedNames
 
 from support.queue_partition import SECOND, Partition
@@ -68,8 +74,13 @@ def test_an_older_cluster_keeps_the_order_of_the_puts(partition):
     assert run_one_by_one(partition) == [b"late", b"a1", b"a2", b"b1"]
 
 
+def put_held(partition, body, group, delay_us):
+    """Put a message that has joined its group, and now waits for a delay."""
+    partition.apply(RescheduleMessages("q", partition.put(body, group=group).ids, "", delay_us))
+
+
 def test_a_delay_holds_up_an_ordered_group_which_then_goes_behind_the_others(partition):
-    partition.put(b"a1", group="a", delay_us=2 * SECOND)
+    put_held(partition, b"a1", "a", 2 * SECOND)
     partition.put(b"a2", group="a")
     partition.put(b"other", delay_us=SECOND)
     assert partition.lease() == []
@@ -77,10 +88,11 @@ def test_a_delay_holds_up_an_ordered_group_which_then_goes_behind_the_others(par
     assert run_one_by_one(partition) == [b"other", b"a1", b"a2"]
 
 
-def test_a_delayed_message_with_a_key_does_not_hold_up_its_group(partition):
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_a_message_joins_its_group_when_it_first_comes_due(partition, has_keys):
     for body, delay_s in ((b"end", 4), (b"start", 2)):
         row = Row(body, delay_s * SECOND, group="a")
-        partition.apply(Put("q", (row,), key=body.decode()))
+        partition.apply(Put("q", (row,), key=body.decode() * has_keys))
     partition.put(b"now", group="a")
     assert run_one_by_one(partition) == [b"now"]
     partition.pass_time(5)
@@ -89,7 +101,7 @@ def test_a_delayed_message_with_a_key_does_not_hold_up_its_group(partition):
 
 @pytest.mark.parametrize("is_sealed", [False, True], ids=["in memory", "packed"])
 def test_a_higher_concurrency_frees_the_messages_behind_a_delay(partition, is_sealed):
-    partition.put(b"later", group="a", delay_us=9 * SECOND)
+    put_held(partition, b"later", "a", 9 * SECOND)
     partition.put(b"1", b"2", b"3", group="a")
     if is_sealed:
         partition.apply(partition.sealing())
@@ -113,9 +125,9 @@ def test_a_new_concurrency_reads_no_group_of_a_backlog(partition, monkeypatch):
 
 
 def test_a_new_concurrency_visits_only_the_groups_that_a_delay_holds_up(partition, monkeypatch):
-    partition.put(b"first", group="held", delay_us=10**9)
+    put_held(partition, b"first", "held", 10**9)
     partition.put(b"second", group="held")
-    partition.put(b"later", group="only delayed", delay_us=10**9)
+    put_held(partition, b"later", "only delayed", 10**9)
     partition.put(b"1", b"2", group="only ready")
     partition.apply(partition.sealing())
     assert partition.queue().store.available == 1

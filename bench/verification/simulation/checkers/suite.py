@@ -19,6 +19,7 @@ from .cache_keys import CacheKeysChecker
 from .counter import CounterChecker
 from .counts import CountChecker
 from .events import EventChecker
+from .job_rules import JobRules
 from .locks import LockChecker
 from .queue_limits import LimitChecker
 from .queues import QueueChecker
@@ -82,6 +83,7 @@ class Checkers:
             name: ScheduleChecker(scheduler, name, period_s, self.reached.add)
             for name, (_, period_s) in SCHEDULES.items()
         }
+        self.job_rules = JobRules(self.reached.add)
         self.topics = TopicChecker()
         self.healed_s: float | None = None
         """When the faults stopped."""
@@ -114,5 +116,11 @@ class Checkers:
                     self.cache_keys.refused_s[write.key] = self._scheduler.now
 
     def __iter__(self) -> Iterator[Checker]:
-        yield from (self.locks, self.counter, *self.caches.values(), self.node_caches)
+        yield from (
+            self.job_rules,
+            self.locks,
+            self.counter,
+            *self.caches.values(),
+            self.node_caches,
+        )
         yield from (*self.partitions.values(), self.queues, self.topics)

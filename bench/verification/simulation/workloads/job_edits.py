@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from .....clients.queues.queue import AsyncQueue
 from ...programs.queues import RecordedQueue
 from ..mix import LONG_LEASE_US, QueueLimits
 from .jobs import Jobs
@@ -46,12 +47,16 @@ class JobEditor:
         options: dict[str, Any] = {"key": key, "if_exists": "replace" if replaces else "keep"}
         if jobs.visibility_us < LONG_LEASE_US and process.chance(0.4):
             options["group"] = f"{process.name}/1"
-        put = queue.put(body.encode(), delay=self._delay_s(), **options)
+        put = self._put_alone(queue, body.encode(), delay=self._delay_s(), **options)
         self._checker.puts_in_flight[process] += 1
         try:
             await self._record(jobs.recorded, put, "put", body=body, job_key=key, replaces=replaces)
         finally:
             self._checker.puts_in_flight[process] -= 1
+
+    async def _put_alone(self, queue: AsyncQueue, body: bytes, key: str, **options: Any) -> str:
+        """A put that shares its operation with others would need the latest cluster version."""
+        return (await queue.put_many([body], keys=[key], **options))[0]
 
     async def _edit_by_key(self, jobs: Jobs) -> None:
         queue, key = jobs.queue, self._key()

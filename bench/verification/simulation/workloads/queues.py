@@ -20,6 +20,7 @@ from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
 from .backpressure import BlockedProducer
 from .job_edits import JobEditor
+from .job_mixer import JobMixer
 from .jobs import Jobs
 from .memory_pressure import squeeze
 from .process import Process
@@ -80,6 +81,8 @@ class QueueUser:
             JobEditor(process, list(self._jobs.values())).start(self._has_work)
             if process.chance(0.5):
                 process.repeat(ReminderUser(process).step, pace_s=0.1, cancels=0.02)
+        if scenario.stream("job mixers").random() < 0.5 and not scenario.options.strict:
+            JobMixer(process).start()
         if scenario.blocks_puts:
             BlockedProducer(process).start()
         if scenario.has_schedules:

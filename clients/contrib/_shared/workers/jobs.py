@@ -1,8 +1,7 @@
 """Settles a received message by what became of its job.
 
 The frameworks retry by sending a copy and acking the original, which the queue would count as a
-success. So a retry becomes a nack. A nack cannot change the body, so the copy, which has the count
-of retries, waits in a cache for the next delivery. Without room there, it becomes a new message.
+success. So the copy, which has the count of retries, becomes the job's new body instead.
 """
 
 from __future__ import annotations
@@ -10,26 +9,30 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
+from .....protocols.queue.bounds import DELAY_MAX_US
 from ....cache.keys import key
-from ....errors import CoterieError, Full, StaleLease
+from ....errors import CoterieError, Full, StaleLease, TooLarge
 from ....queues.message import Message
 from ....queues.queue import AsyncQueue, Queue
-from ....queues.views import PeekedMessage
+from ....queues.requests import IfExists
+from ..migration.retry_copies import RetryCopies
 from ..site import Site
-from .unclaimed import Unclaimed
+from .unclaimed import Unclaimed, without_wait
 from .waiting import WORKER, logger
 
-COPY_TTL_S = 7 * 86_400
-"""How long a retry's copy outlasts its delay. Without it, the count of retries starts again."""
-DELAY_MAX_S = 366 * 86_400
+DELAY_MAX_S = DELAY_MAX_US // 1_000_000
 PRIORITY_MIN, PRIORITY_MAX = -128, 127
 REFUSED_DELAY_S = 5.0
 """The least wait before a job runs again because its worker could not finish it."""
 TEXT_CHARACTERS = 50_000
 """Of an error or a traceback, which must fit in a value beside the job's arguments."""
+
+Errors: TypeAlias = tuple[type[CoterieError], ...]
+_REFUSALS: Errors = (Full, TooLarge)
 
 
 def text_of(error: BaseException) -> str:
@@ -54,7 +57,8 @@ class Put(NamedTuple):
     priority: int
     group: str | None = None
     key: str | None = None
-    if_exists: Literal["keep", "replace"] = "keep"
+    if_exists: IfExists = "keep"
+    at: datetime | None = None
 
     @classmethod
     def of(cls, body: bytes, delay_s: float = 0.0, priority: float = 0, **others: Any) -> Put:
@@ -68,6 +72,7 @@ class Put(NamedTuple):
             queue.put,
             self.body,
             delay=self.delay_s,
+            at=self.at,
             priority=self.priority,
             dedup_id=uuid.uuid4().hex if may_repeat else None,
             group=self.group,
@@ -76,15 +81,10 @@ class Put(NamedTuple):
         )
 
 
-def copy_key(label: str, message: Message | PeekedMessage) -> str:
-    """Names a message in all its deliveries, even if its queue is deleted and made again."""
-    return key(label, message.id, message.enqueued_at)
-
-
 class Source:
     """A queue that a worker consumes. Creating it applies the URL's settings to that queue.
 
-    `copies` names the cache of the retries' copies, and `label` begins their keys. `settings` are
+    `copies` names the cache of `RetryCopies`, and `label` begins the jobs' keys. `settings` are
     further settings of the queue.
     """
 
@@ -93,9 +93,9 @@ class Source:
     ) -> None:
         self.label = label or name
         self.queue = site.queue(name, **settings)
-        self.copies = site.cache(copies)
-        self.unclaimed = Unclaimed(self.copies, self.label)
-        self.max_deliveries = site.configure(self.queue)
+        self.copies = RetryCopies(site.cache(copies))
+        self.unclaimed = Unclaimed()
+        self.queue.configure()
 
 
 class Job:
@@ -112,7 +112,13 @@ class Job:
 
     @property
     def key(self) -> str:
-        return copy_key(self.source.label, self.message)
+        """Names it in all its deliveries, even if its queue is deleted and made again."""
+        return key(self.source.label, self.message.id, self.message.enqueued_at)
+
+    @property
+    def is_redriven(self) -> bool:
+        """Whether it was a dead letter since its last retry. Its retries then begin again."""
+        return self.message._lease.delivery.is_redriven
 
     @property
     def is_last(self) -> bool:
@@ -120,11 +126,8 @@ class Job:
         return self.message.is_last_delivery
 
     def load(self) -> None:
-        """Read the copy that a retry has left."""
-        if self.message.deliveries > 1:
-            copy = WORKER.call(lambda: self.source.copies.get(self.key))
-            self._has_copy = copy is not None
-            self.body = copy or self.body
+        if copy := WORKER.call(partial(self.source.copies.read, self.key, self.message)):
+            self.body, self._has_copy = copy, True
 
     def may_start(self) -> bool:
         """Whether its lease is certain and its queue is not paused. If not, `release` it."""
@@ -158,46 +161,39 @@ class Job:
 
         Return False if none has taken it for too long. It is then a dead letter.
         """
-        if (delay_s := self.source.unclaimed.next_delay_s(self.message, reason)) is not None:
+        if (passing := self.source.unclaimed.next_pass(self.message, reason)) is None:
+            logger.error("%r is dead, because no worker has taken it: %s", self.message, reason)
+            self.reject(reason)
+            return False
+        delay_s, headers = passing
+        retry = partial(self.message._retry_with, headers=headers, has_run=False)
+        try:
+            self._end(partial(retry, self.body, delay_s), _REFUSALS)
+        except _REFUSALS:  # This wait is then not counted.
             self.release(delay_s)
-            return True
-        logger.error("%r is dead, because no worker has taken it: %s", self.message, reason)
-        self.reject(reason)
-        return False
-
-    def retry(self, copy: Put, failure: str = "") -> None:
-        """Run `copy` in place of this job. A `failure` is counted by the queue."""
-        try:
-            if failure and self._keep(copy):
-                self.nack(failure, copy.delay_s)
-                return
-            WORKER.call(copy.to(self.source.queue, may_repeat=True))
-        except Full as error:  # The job keeps its back-off, and only this attempt is not counted.
-            self.nack(describe(error), max(copy.delay_s, REFUSED_DELAY_S))
-        except CoterieError as error:
-            logger.error("%r cannot be retried: %s", self.message, error)
-            self.reject(describe(error))
-        else:
-            self.ack(wait=True)
-
-    def _keep(self, copy: Put) -> bool:
-        """Store the copy for the next delivery. Half of the deliveries are left for crashes."""
-        if self.is_last or self.message.deliveries >= self.source.max_deliveries // 2:
-            return False
-        ttl_s = copy.delay_s + COPY_TTL_S
-        try:
-            WORKER.call(lambda: self.source.copies.set(self.key, copy.body, ttl=ttl_s))
-        except Full:
-            return False
         return True
 
-    def _end(self, action: Callable[[], None]) -> None:
-        if self._settle(action) and self._has_copy:
-            self._settle(lambda: self.source.copies.delete(self.key))
+    def retry(self, body: bytes, delay_s: float, failure: str = "") -> None:
+        """Run the job again with a new body. A `failure` is counted by the queue."""
+        retry = partial(self.message._retry_with, headers=without_wait(self.message))
+        try:
+            self._end(partial(retry, body, delay_s, failure), _REFUSALS)
+        except Full as error:  # The job keeps its back-off, and only this attempt is not counted.
+            self.nack(describe(error), max(delay_s, REFUSED_DELAY_S))
+        except TooLarge as error:
+            logger.error("%r cannot be retried: %s", self.message, error)
+            self.reject(describe(error))
 
-    def _settle(self, action: Callable[[], object]) -> bool:
+    def _end(self, action: Callable[[], None], unless: Errors = ()) -> None:
+        if self._settle(action, unless) and self._has_copy:
+            self._settle(partial(self.source.copies.delete, self.key))
+
+    def _settle(self, action: Callable[[], object], unless: Errors = ()) -> bool:
+        """Return whether it succeeded. It raises only the errors in `unless`."""
         try:
             WORKER.call(action)
+        except unless:
+            raise
         except CoterieError as error:
             logger.warning("%r was not settled, and may run again: %s", self.message, error)
             return False

@@ -3,62 +3,53 @@
 Such a job may be of a newer release, another alias or another framework. It returns to its queue
 with a delay that grows with its wait, so it neither spins nor holds up the jobs behind it.
 
-A message's age is not its wait: it may have been deferred, in a backlog, or redriven. So a cache
-notes when a worker first left it. A young message needs no note, which keeps a shared queue cheap.
+A message's age is not its wait: it may have been deferred, paused, in a backlog, or redriven. So a
+header sums up the delays since a worker first left it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
+import re
 import time
 
-from ....cache.cache import Cache
-from ....cache.keys import key
-from ....errors import Full
 from ....queues.jitter import with_jitter
 from ....queues.message import Message
-from .waiting import WORKER, logger
+from .waiting import logger
 
+HEADER = "coterie-unclaimed"
 UNCLAIMED_S = 86_400.0
 """A job that no worker has taken for this long becomes a dead letter."""
 DELAY_MIN_S, DELAY_MAX_S = 0.1, 300.0
 DELAY_SHARE = 0.25
 """Of the wait so far. A small share gives many tries to a job that few workers can run."""
-YOUNG_S = 10.0
-NOTE_TTL_S = 3_600.0
-"""If no worker sees the job for this long, as in a paused queue, its wait starts again."""
 WARN_EVERY_S = 10.0
 
 
 class Unclaimed:
     """The jobs that the workers of one framework have left in one queue."""
 
-    def __init__(self, notes: Cache, label: str) -> None:
-        self._notes = notes
-        self._label = label
+    def __init__(self) -> None:
         self._warned_at = -math.inf
 
-    def next_delay_s(self, message: Message, reason: str) -> float | None:
-        """Return when to offer the job again, or None if it has waited for too long."""
-        waited_s = time.time() - message.enqueued_at
-        if not 0 <= waited_s < YOUNG_S:
-            with contextlib.suppress(Full):  # Its age then gives the delay, but cannot end it.
-                if (waited_s := WORKER.call(lambda: self._note(message))) >= UNCLAIMED_S:
-                    return None
+    def next_pass(self, message: Message, reason: str) -> tuple[float, dict[str, str]] | None:
+        """Return the job's next delay and headers, or None if it has waited for too long."""
+        if (waited_s := _waited_s(message)) >= UNCLAIMED_S:
+            return None
         if time.monotonic() >= self._warned_at + WARN_EVERY_S:
             self._warned_at = time.monotonic()
             logger.warning("Leaving %r for another worker: %s", message, reason)
         delay_s = min(max(waited_s * DELAY_SHARE, DELAY_MIN_S), DELAY_MAX_S)
-        return with_jitter(delay_s, message.token)
+        delay_s = with_jitter(delay_s, message.token)
+        return delay_s, message.headers | {HEADER: f"{waited_s + delay_s:.3f}"}
 
-    def _note(self, message: Message) -> float:
-        """Return the job's wait. A worker that takes the job raises its count of deliveries."""
-        name = key(self._label, message.id, message.enqueued_at, message.deliveries)
-        now = time.time()
-        since = float(self._notes.get(name) or now)
-        if now - since >= UNCLAIMED_S:
-            self._notes.delete(name)  # A redrive gets a new wait.
-        else:
-            self._notes.set(name, str(since).encode(), ttl=NOTE_TTL_S)
-        return now - since
+
+def without_wait(message: Message) -> dict[str, str]:
+    """The headers of a job that a worker has taken."""
+    return {name: value for name, value in message.headers.items() if name != HEADER}
+
+
+def _waited_s(message: Message) -> float:
+    text = message.headers.get(HEADER, "")
+    is_current = re.fullmatch(r"[0-9]+\.[0-9]+", text) and not message._lease.delivery.is_redriven
+    return float(text) if is_current else 0.0

@@ -56,11 +56,24 @@ class SortedPairs:
                 yield from zip(majors[slot:], minors[slot:], strict=True)
                 slot = 0
 
-    def first_from(self, major: int) -> tuple[int, int]:
-        """The smallest pair with at least this major; there must be one."""
+    def below(self, major: int, minor: int) -> Iterator[tuple[int, int]]:
+        """Yield the pairs that are smaller than this one, the largest first."""
+        if self.count:
+            place, slot = self._locate(major, minor)
+            while place >= 0:
+                majors, minors = self._chunks[place]
+                for earlier in range(slot - 1, -1, -1):
+                    yield majors[earlier], minors[earlier]
+                place -= 1
+                slot = len(self._chunks[place][0])
+
+    def first_from(self, major: int) -> tuple[int, int] | None:
+        """The smallest pair with at least this major."""
+        if not self.count:
+            return None
         place, slot = self._locate(major, 0)
         majors, minors = self._chunks[place]
-        return majors[slot], minors[slot]
+        return (majors[slot], minors[slot]) if slot < len(majors) else None
 
     def with_minor_above(self, bound: int) -> Iterator[tuple[int, int]]:
         for majors, minors in self._chunks:

@@ -26,7 +26,7 @@ def _waiting_saving(record: Record) -> int:
     row = record.row
     if type(row) is not SealedRow:
         return 0
-    indexes = KEY_BYTES + (SUSPECT_BYTES if record.reason else DEADLINE_BYTES)
+    indexes = KEY_BYTES + (SUSPECT_BYTES if record.suspicion else DEADLINE_BYTES)
     if row.ttl_us:
         indexes += DEADLINE_BYTES
     return RECORD_BYTES + MESSAGE_BYTES + len(row.group) - indexes

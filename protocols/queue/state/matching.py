@@ -1,0 +1,76 @@
+"""Finds the messages that a query selects by an id, a key or a group.
+
+The indexes have all live messages, whatever their state. So a search looks at a bounded number,
+and returns the id after which to go on, or else 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import nsmallest
+from itertools import islice
+
+from ...plugin import Moment
+from ..messages import Peek, PeekMatches
+from .records import STEP, Record
+from .store import MessageStore
+
+SCANNED_MAX = 2 * STEP
+
+
+def found(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record], int]:
+    """Return the one message that the query names, if there is one."""
+    is_named = bool(query.key or query.group)
+    ids = store.names.newest_first(query.key, query.group, query.after) if is_named else [query.id]
+
+    def matches(record: Record) -> bool:
+        has_started = record.has_failed and is_named and not query.started
+        is_kept = record.id in store.leased or record.id in store.dead
+        return not has_started and (is_kept or not record.is_overdue(moment))
+
+    scanned = list(islice(ids, SCANNED_MAX))
+    records = list(islice(filter(matches, _records(store, scanned, query.group)), 1))
+    return records, scanned[-1] if len(scanned) == SCANNED_MAX and not records else 0
+
+
+def listed(
+    store: MessageStore, query: PeekMatches, moment: Moment, count: int
+) -> tuple[list[Record], int]:
+    """Return up to `count` messages of the listing."""
+    if query.state == "delayed":
+        return list(islice(_records(store, _soonest(store, query, count), query.group), count)), 0
+
+    def has_state(message: int) -> bool:
+        if query.state == "ready":
+            return message not in store.leased and message not in store.delayed
+        return query.state == "dead" or message in store.causes.live or _has_failed(store, message)
+
+    names = store.dead_names if query.state == "dead" else store.names
+    scanned = list(islice(names.oldest_first(query.key, query.group, query.after), SCANNED_MAX))
+    records = _records(store, filter(has_state, scanned), query.group)
+    if query.state == "ready":
+        records = (record for record in records if not record.is_overdue(moment))
+    page = list(islice(records, count))
+    return page, scanned[-1] if len(scanned) == SCANNED_MAX and len(page) < count else 0
+
+
+def _has_failed(store: MessageStore, message: int) -> bool:
+    return (record := store.unleased(message)) is not None and record.has_failed
+
+
+def _soonest(store: MessageStore, query: PeekMatches, count: int) -> Iterable[int]:
+    last = store.delayed.get(query.after)
+    due_us = query.after_due_us or (last.due_us if last else 0)
+    if query.group:
+        return store.group_delays.soonest(query.group, due_us, query.after)
+    records = filter(None, map(store.delayed.get, store.names.oldest_first(query.key)))
+    later = (pair for one in records if (pair := (one.due_us, one.id)) > (due_us, query.after))
+    return [message for _, message in nsmallest(count, later)]
+
+
+def _records(store: MessageStore, ids: Iterable[int], group: str) -> Iterator[Record]:
+    for message in ids:
+        container = store.container_of(message)
+        record = store.find_fresh(message) if container is None else container[message]
+        if record is not None and group in ("", record.row.group):
+            yield record
