@@ -18,7 +18,7 @@ from kombu.exceptions import OperationalError
 
 from ....bus.timers import monotonic, sleep
 from ....bus.unpatched import os_rlock
-from ....protocols.queue.messages import Row
+from ....protocols.queue.messages import ADD, Row, RowOptions
 from ...core.queues.puts import BATCH_BYTES
 from ...errors import CoterieError, Full, TooLarge
 from ...queues.queue import AsyncQueue, Queue
@@ -55,6 +55,12 @@ class Outgoing(NamedTuple):
     """Whether its loss is only logged."""
     gathers: bool = False
     """Whether the next message to its queue may wait for `GATHER_S`."""
+    key: str = ""
+
+
+def _options_of(batch: list[Outgoing]) -> tuple[RowOptions, ...]:
+    has_keys = any(one.key for one in batch)
+    return tuple(RowOptions(one.key, ADD) for one in batch) if has_keys else ()
 
 
 class _Lane:
@@ -172,7 +178,8 @@ class Outbox:
         while batch := self._next_batch(lane, count_max):
             try:
                 with self._breaker.watch(on_loop=True):
-                    await lane.queue._put(tuple(one.row for one in batch), True, None, True)
+                    rows = tuple(one.row for one in batch)
+                    await lane.queue._put(rows, True, None, True, _options_of(batch))
             except Exception as error:
                 if isinstance(error, Full | TooLarge) and len(batch) > 1:
                     count_max = len(batch) // 2  # A batch is all or nothing, and a part may fit.

@@ -29,6 +29,7 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
+from .._shared.workers.jobs import DELAY_MAX_S
 from . import large_messages
 from .broker.arguments import QueueArguments
 from .broker.bare_names import is_made_up
@@ -37,7 +38,7 @@ from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .broker.retry_guard import RetryGuard
-from .broker.task_keys import put_message
+from .broker.task_keys import key_for
 from .broker.unacked import Held, Unacked
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -52,7 +53,6 @@ from .routing.topology import Topology
 
 logger = logging.getLogger("coterie.celery")
 
-DELAY_MAX_S = 365 * 86_400
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
 
@@ -64,6 +64,10 @@ def _delay(headers: dict[str, Any]) -> float:
     except (KeyError, TypeError, ValueError):
         return 0.0
     return min(max(0.0, eta.timestamp() - time.time()), DELAY_MAX_S) if eta.tzinfo else 0.0
+
+
+def _key_of(message: Any, arguments: dict[str, Any]) -> str:
+    return key_for(message["headers"].get("id")) if arguments["delay"] else ""
 
 
 def _is_transient(message: Any) -> bool:
@@ -340,13 +344,14 @@ class Channel(virtual.Channel):
         self._put(queue, json.loads(body))
 
     def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
+        key = _key_of(message, arguments)
         if not large_messages.is_large(arguments["body"]):
-            put_message(self._with_limit(queue), make_row(**arguments), message["headers"])
+            self._with_limit(queue)._put_row(make_row(**arguments), key=key)
             return
         stored = self._flushed(queue)
 
         def put(stub: bytes) -> str:
-            return put_message(stored, make_row(stub, **arguments), message["headers"])
+            return stored._put_row(make_row(stub, **arguments), key=key)
 
         self._large.send(stored.name, arguments.pop("body"), message["headers"], put)
 
@@ -359,7 +364,8 @@ class Channel(virtual.Channel):
         task_id = headers.get("id") if "task" in headers else None
         self._used_outbox = True
         expendable = _is_expendable(message)
-        outgoing = Outgoing(row, task_id, expendable, gathers=expendable and "hostname" in headers)
+        gathers = expendable and "hostname" in headers
+        outgoing = Outgoing(row, task_id, expendable, gathers, _key_of(message, arguments))
         self._cluster.outbox.add(self._with_limit(queue), outgoing)
 
     def _put_arguments(self, queue: str, message: Any) -> dict[str, Any]:
@@ -367,7 +373,7 @@ class Channel(virtual.Channel):
         declared = self._topology.queue(queue)
         delay = _delay(headers) if "task" in headers else 0.0
         if (ttl := declared.get("ttl")) is not None:
-            limits.append(delay + ttl)
+            limits.append(min(delay + ttl, DELAY_MAX_S))
         expiration = message["properties"].get("expiration")
         # An expired task must reach a worker, which records it as revoked.
         if expiration is not None and not ("task" in headers and headers.get("expires")):

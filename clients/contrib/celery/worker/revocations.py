@@ -1,38 +1,29 @@
 # mypy: allow-untyped-calls, disable-error-code="import-untyped"
-"""Removes revoked ETA tasks from their queue.
+"""Removes revoked ETA tasks from their queue, because workers forget a revocation in three hours.
 
 The worker finds a revoked task by its key, and ends its delay. Celery then receives that task and
 discards it, which also tells its chord.
-
-Some tasks have no key: those of release 0.8, those whose publish is not confirmed, and the second
-of two with one id. Only reading the delayed messages finds them. So a worker reads a long queue at
-its start and every `REPEAT_S`, and at a revocation only if it has seen such a task there.
-
-Workers forget a revocation after `CELERY_WORKER_REVOKE_EXPIRES`, so a task that they have not found
-by then can still run.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import threading
-import time
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from celery import bootsteps
 from celery.utils.functional import maybe_list
 from celery.worker import state
 from celery.worker.control import Panel
-from kombu.utils import json
 
+from .....bus.timers import monotonic
 from ....errors import CoterieError
 from ....queues.queue import Queue
-from ....queues.views import PeekedMessage
-from ..broker.task_keys import SOON_S, is_key
+from ..broker.task_keys import key_for
+from ..migration import unkeyed_tasks
 from . import scheduled
 from .eta import delayed_pages, queues_of
 
@@ -42,81 +33,69 @@ BROADCAST_S = 1.0
 """Time for a revocation to reach the other workers. One that lacks it would hold the task."""
 RETRY_S = 10.0
 REPEAT_S = 1_800.0
-"""A revoked task can be sent again, as by its `retry()`. Celery forgets it after three hours."""
-READ_BYTES_PER_S = 2_000_000
-"""What all workers of a queue read together. A small task has about 1,000 bytes."""
-SHORT_QUEUE = 100
-"""So few delayed messages are read at each revocation."""
-
-
-def _is_revoked(row: PeekedMessage, revoked: Container[str]) -> bool:
-    with contextlib.suppress(Exception):  # Not a task. kombu's decoders can raise anything.
-        return json.loads(row.body)["headers"]["id"] in revoked
-    return False
-
-
-def _lacks_key(message: PeekedMessage) -> bool:
-    return message.key is None and (message.due_at or 0) > time.time() + SOON_S
+"""All revoked ids are looked up this often, as a task can be sent later, such as by its `retry`."""
+READS_PER_S = 2_000
+"""Of all workers of a queue together."""
 
 
 class Sweeper:
     """Ends the delays of the revoked tasks in a `kombu.Consumer`'s queues."""
 
-    def __init__(self, consumer: Any, revoked: Container[str]) -> None:
+    def __init__(self, consumer: Any, revoked: Iterable[object]) -> None:
         self._consumer = consumer
         self._revoked = revoked
-        self.requested = threading.Event()
+        self._requested = threading.Event()
         self._stopped = threading.Event()
-        self._new_ids: deque[str] = deque(maxlen=state.REVOKES_MAX)
-        self._keyed_until: dict[str, float] = {}
-        """For each long queue in which all tasks had keys, when to read it again."""
+        self._new_ids: deque[object] = deque(maxlen=state.REVOKES_MAX)
+        self._repeat_at = 0.0
+        self._all_keyed: set[str] = set()
+        """The queues that hold no task without a key."""
 
     def start(self) -> None:
         threading.Thread(target=self.run, name="coterie-revocations", daemon=True).start()
 
     def stop(self) -> None:
         self._stopped.set()
-        self.requested.set()
+        self._requested.set()
 
-    def on_revoked(self, task_ids: Iterable[str]) -> None:
-        self._new_ids.extend(filter(is_key, task_ids))
-        self.requested.set()
+    def on_revoked(self, task_ids: Iterable[object]) -> None:
+        self._new_ids.extend(task_ids)
+        self._requested.set()
+
+    def on_queue_added(self) -> None:
+        self._repeat_at = 0.0
+        self._requested.set()
 
     def run(self) -> None:
         while not self._stopped.is_set():
-            pause_s = REPEAT_S
-            task_ids = [self._new_ids.popleft() for _ in range(len(self._new_ids))]
-            for queue in queues_of(self._consumer) if self._revoked else ():
-                try:
-                    self._sweep(queue, task_ids)
-                except CoterieError as error:
-                    logger.warning("Will search %s for revoked tasks again: %s", queue.name, error)
-                    self._keyed_until.pop(queue.name, None)
-                    pause_s = RETRY_S
-            self._stopped.wait(BROADCAST_S)  # Revocations come in bursts.
-            self.requested.wait(pause_s)
-            self.requested.clear()
+            task_ids = {str(self._new_ids.popleft()) for _ in range(len(self._new_ids))}
+            if monotonic() >= self._repeat_at:
+                self._repeat_at = monotonic() + REPEAT_S
+                task_ids.update(map(str, self._revoked))
+            if task_ids and not self._stopped.wait(BROADCAST_S):
+                for queue in queues_of(self._consumer):
+                    try:
+                        self._sweep(queue, task_ids)
+                    except CoterieError as error:
+                        logger.warning("Will retry the revocations in %s: %s", queue.name, error)
+                        self._repeat_at = min(self._repeat_at, monotonic() + RETRY_S)
+            self._requested.wait(self._repeat_at - monotonic())
+            self._requested.clear()
 
-    def _sweep(self, queue: Queue, task_ids: list[str]) -> None:
-        self._make_ready(queue, filter(None, (queue.find(key=one) for one in task_ids)))
-        if time.monotonic() >= self._keyed_until.get(queue.name, 0):
-            self._read_all(queue)
+    def _sweep(self, queue: Queue, task_ids: set[str]) -> None:
+        def pause(reads: float) -> bool:
+            return self._stopped.wait(reads * max(1, stats["consumers"]) / READS_PER_S)
 
-    def _read_all(self, queue: Queue) -> None:
-        count, has_all_keys, workers = 0, True, max(1, queue.stats()["consumers"])
-        for page in delayed_pages(queue):
-            self._make_ready(queue, [one for one in page if _is_revoked(one, self._revoked)])
-            count += len(page)
-            has_all_keys = has_all_keys and not any(map(_lacks_key, page))
-            size = sum(len(one.body) for one in page)
-            if self._stopped.wait(size * workers / READ_BYTES_PER_S):
+        stats = queue.stats()
+        for key in map(key_for, task_ids) if stats["delayed"] else ():
+            if queue.delayed(1, key=key):  # Most are not, and a read is cheaper than a write.
+                queue.reschedule(key=key, delay=0)
+            if pause(1):
                 return
-        if has_all_keys and count > SHORT_QUEUE:
-            self._keyed_until[queue.name] = time.monotonic() + REPEAT_S
-
-    def _make_ready(self, queue: Queue, messages: Iterable[PeekedMessage]) -> None:
-        if (ids := [one.id for one in messages]) and not self._stopped.wait(BROADCAST_S):
-            queue.reschedule(ids, delay=0)
+        if queue.name not in self._all_keyed and not unkeyed_tasks.make_ready(
+            queue, delayed_pages(queue), task_ids, pause
+        ):
+            self._all_keyed.add(queue.name)
 
 
 class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -132,7 +111,7 @@ class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
     def _add_then_sweep(self, add: Any, *args: Any, **options: Any) -> None:
         add(*args, **options)
         if self.obj:
-            self.obj.requested.set()
+            self.obj.on_queue_added()
 
     def start(self, parent: Any) -> None:
         # Only now, because a program may register its own commands under these names.

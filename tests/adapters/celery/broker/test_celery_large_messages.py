@@ -88,10 +88,10 @@ def test_a_worker_sweeps_until_its_connection_closes(url, send, stored, parts, m
 def test_a_sender_that_never_learns_the_id_loses_and_leaks_nothing(
     send, queue, parts, sweep, monkeypatch, is_queued
 ):
-    def put(self, row):
+    def put(self, row, key):
         sweep()  # The queue is empty, but the write is recent.
         if is_queued:
-            put_row(self, row)
+            put_row(self, row, key=key)
         raise coterie.Indeterminate("no response")
 
     put_row = StoredQueue._put_row

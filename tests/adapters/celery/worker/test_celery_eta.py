@@ -1,15 +1,19 @@
 """Listing and revoking the ETA tasks that wait in a queue."""
 
 import itertools
+import math
 import random
+import time
 import uuid
 from types import SimpleNamespace
 
+import kombu
 import pytest
 from celery import Celery
 from kombu.utils import json
 
 import coterie
+from coterie.clients.contrib.celery.migration import unkeyed_tasks
 from coterie.clients.contrib.celery.worker import revocations, scheduled
 from coterie.clients.queues import queue as queues
 
@@ -55,8 +59,8 @@ def test_a_large_task_is_listed_and_found_without_its_parts(panel):
     panel.consumer.task_consumer.channel._cluster.cache("messages").clear()
     assert listed(panel) == ids
     assert scheduled._with_delayed(lambda _: [], panel)[1]["request"]["args"].startswith("('xxx")
-    rows = panel.queue.delayed(2)
-    assert [revocations._is_revoked(row, {ids[1]}) for row in rows] == [False, True]
+    revocations.Sweeper(None, ())._sweep(panel.queue, {ids[1]})
+    assert listed(panel) == [ids[0], ids[2]]
 
 
 def test_a_long_list_is_cut_with_a_warning(panel, caplog):
@@ -66,7 +70,7 @@ def test_a_long_list_is_cut_with_a_warning(panel, caplog):
 
 
 def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request):
-    def fail_once(queue, ids, delay):
+    def fail_once(queue, **_):
         monkeypatch.setattr(queues.Queue, "reschedule", reschedule)
         raise coterie.Unavailable("no leader")
 
@@ -81,8 +85,7 @@ def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, r
     request.addfinalizer(sweeper.stop)
     sweeper.start()
     until(lambda: panel.queue.stats()["ready"] == 2, "the revoked tasks are ready")
-    revoked.add(ids[4])
-    sweeper.requested.set()
+    sweeper.on_revoked([ids[4]])
     until(lambda: panel.queue.stats()["ready"] == 3, "the next one is ready")
     assert listed(panel) == ids[1:3]
 
@@ -138,11 +141,25 @@ def test_nothing_is_read_from_another_broker(panel):
         assert listed(panel) == []
 
 
-def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
-    sweeper, pauses = revocations.Sweeper(None, {send(panel, "x" * 600_000)}), []
-    sweeper._stopped = SimpleNamespace(wait=pauses.append)
-    sweeper._read_all(panel.queue)
-    assert pauses == [revocations.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
+def test_a_search_waits_for_the_broadcast_and_for_each_read(panel, monkeypatch):
+    task_id, pauses, ends = send(panel, "x" * 600_000), [], iter([False, True])
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {"other"})
+    sweeper._stopped = SimpleNamespace(wait=pauses.append, is_set=lambda: next(ends))
+    sweeper._requested.set()
+    sweeper.run()
+    assert pauses == [revocations.BROADCAST_S, 0.0005, pytest.approx(0.4, abs=0.01)]
+    assert listed(panel) == [task_id]
+
+
+def test_a_task_that_is_sent_after_its_revocation_is_found(panel, monkeypatch, request):
+    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
+    monkeypatch.setattr(revocations, "REPEAT_S", 0.05)
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {"late"})
+    request.addfinalizer(sweeper.stop)
+    sweeper.start()
+    until(lambda: sweeper._all_keyed, "the first search has ended")
+    send(panel, task_id="late")
+    until(lambda: panel.queue.stats()["ready"], "it is ready")
 
 
 def test_an_oversized_task_hides_no_others(panel):
@@ -154,40 +171,53 @@ def test_an_oversized_task_hides_no_others(panel):
     "body", [b"[" * 100_000, b'{"__type__": "decimal", "__value__": "x"}'], ids=["deep", "typed"]
 )
 def test_a_search_survives_any_error_of_a_decoder(body):
-    assert not revocations._is_revoked(SimpleNamespace(body=body), {"id"})
+    assert unkeyed_tasks._id_of(SimpleNamespace(body=body)) is None
 
 
-@pytest.mark.parametrize("has_old_task", [False, True])
-def test_a_long_queue_is_read_again_only_if_a_task_lacks_its_key(panel, monkeypatch, has_old_task):
-    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
-    monkeypatch.setattr(revocations, "SHORT_QUEUE", 2)
-    ids, revoked = [send(panel) for _ in range(3)], set()
-    if has_old_task:
-        panel.queue.put(b'{"headers": {"id": "old"}}', delay=999)
-    sweeper = revocations.Sweeper(None, revoked)
-    sweeper._sweep(panel.queue, [])
-    if not has_old_task:
-        monkeypatch.setattr(queues.Queue, "delayed", None)
-    revoked |= {ids[1], "old"}
-    sweeper._sweep(panel.queue, list(revoked))
-    assert panel.queue.stats()["ready"] == 1 + has_old_task
+def test_a_queue_is_read_only_while_it_has_tasks_of_earlier_releases(panel, monkeypatch):
+    ids, sweeper = [send(panel) for _ in range(3)], revocations.Sweeper(None, ())
+    for name in ("old", "older"):
+        panel.queue.put(json.dumps({"headers": {"id": name, "eta": "2100"}}).encode(), delay=999)
+    for count, task_id in enumerate([ids[0], "old", "older", ids[1]], 1):
+        if task_id == ids[1]:
+            monkeypatch.setattr(revocations, "delayed_pages", None)
+        sweeper._sweep(panel.queue, {task_id})
+        assert panel.queue.stats()["ready"] == count
 
 
-def test_a_key_swallows_no_task_with_the_same_id(panel):
-    for size in (1, 1, 3_000_000):
-        send(panel, "x" * size, task_id="same")
-    assert listed(panel) == ["same"] * 3
-    assert [one.key for one in panel.queue.delayed(2)] == ["same", None]
+@pytest.mark.parametrize("confirms", [True, False])
+@pytest.mark.parametrize("task_id", ["7", "é" * 200], ids=["short", "long"])
+def test_a_revocation_reaches_each_task_with_that_id(panel, monkeypatch, task_id, confirms):
+    panel.app.conf.broker_transport_options = {"confirm_publish": confirms}
+    monkeypatch.setattr(queues.Queue, "find", None)  # A send reads nothing back.
+    with panel.app.connection() as connection:
+        for size, countdown in [(1, 30), (1, None), (1, 999), (3_000_000, 999)]:
+            send(panel, "x" * size, task_id=task_id, countdown=countdown, connection=connection)
+    assert [one.key for one in panel.queue.peek()] == [None]
+    sweeper = revocations.Sweeper(None, ())
+    sweeper._all_keyed.add(panel.queue.name)
+    sweeper._sweep(panel.queue, {task_id})
+    assert panel.queue.stats()["ready"] == 4
+
+
+@pytest.mark.parametrize("years", [50, 500])
+def test_a_task_waits_in_its_queue_for_up_to_a_century(panel, years):
+    year_s = 366 * 86_400
+    queue = kombu.Queue("celery", routing_key="celery", message_ttl=60)
+    send(panel, countdown=years * year_s, queue=queue)
+    [message] = panel.queue.delayed()
+    assert round((message.due_at - time.time()) / year_s) == min(years, 100)
 
 
 def test_a_search_is_requested_once_a_queue_has_been_added():
     sweeper, early = revocations.Sweeper(None, ()), []
+    sweeper._repeat_at = math.inf
     worker = SimpleNamespace(
-        steps=[], add_task_queue=lambda _: early.append(sweeper.requested.is_set())
+        steps=[], add_task_queue=lambda _: early.append(sweeper._requested.is_set())
     )
     step = revocations.Revocations(worker)
     step.include(worker)
     worker.add_task_queue("on another broker")
     step.obj = sweeper
     worker.add_task_queue("more")
-    assert early == [False, False] and sweeper.requested.is_set()
+    assert early == [False, False] and sweeper._requested.is_set() and not sweeper._repeat_at
