@@ -31,6 +31,7 @@ from ...protocols.queue.messages import (
     SomeSettings,
 )
 from ..arguments import (
+    SECONDS_MAX,
     Duration,
     check_flag,
     check_integer,
@@ -220,6 +221,11 @@ def check_delay(what: str, duration: Duration) -> float:
         raise ValueError(
             f"{what} must be a number of seconds from 0 to 100 years, not {duration!r}"
         )
+    is_number = seconds > SECONDS_MAX and not isinstance(duration, timedelta | str)
+    if is_number and abs(seconds - time.time()) < SECONDS_MAX:
+        raise ValueError(
+            f"{what}={duration!r} looks like a Unix time; give the seconds from now, or use at="
+        )
     return seconds
 
 
@@ -244,8 +250,9 @@ def due_at(row: Row, at: datetime) -> Row:
 
 def row_options(key: str | None, if_exists: IfExists = "keep", is_at: bool = False) -> RowOptions:
     if not isinstance(if_exists, str) or if_exists not in IF_EXISTS:
-        names = ", ".join(map(repr, IF_EXISTS))
-        raise ValueError(f"if_exists must be one of {names}, not {if_exists!r:.100}")
+        raise ValueError(
+            f"if_exists must be 'keep' or 'replace', or else 'add' or 'raise'; not {if_exists!r:.100}"
+        )
     if key is None and if_exists != "keep":
         raise ValueError(f"if_exists={if_exists!r} needs a key")
     return RowOptions(identifier("key", key), IF_EXISTS[if_exists], is_at)

@@ -180,6 +180,11 @@ def settle_many(site, user, name):
     return Case(path + name, {"ack": [one]}, (f"{path}{name}2",), {"nack": [one]})
 
 
+def retry(site, user, name):
+    one, path = leased(site, user, name), "/api/queue/retry?name="
+    return Case(path + name, one | {"body": "job"}, (f"{path}{name}2",), one | {"body": "new"})
+
+
 def discard(site, user, name):
     queue = site.client.queue(name)
     queue.put(b"job")
@@ -269,6 +274,7 @@ CASES = {
     "POST /queue/{name}/{message}/reject": settle_case("reject"),
     "POST /queue/{name}/{message}/extend": settle_case("extend", seconds=60),
     "POST /api/queue/settle": settle_many,
+    "POST /api/queue/retry": retry,
     "POST /api/queue/configure": of(
         queue_case, "/api/queue/configure?name={}", {"max_deliveries": 3}, {"max_deliveries": 4}
     ),

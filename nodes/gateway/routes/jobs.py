@@ -119,7 +119,9 @@ class JobRoutes:
     async def reschedule(self, request: Request) -> Response:
         """Give ready or delayed messages a new delay or time. With 0, they are ready at once."""
         queue = self._cluster.queue(name_in_query(request), request)
-        if ((delay := request.duration("delay")) is None) != ("at" in request.query):
+        if (delay := request.duration("delay")) is None and "at" not in request.query:
+            raise _missing("delay")
+        if delay is not None and "at" in request.query:
             raise HttpError(400, "BadRequest", "give either the query parameter `delay` or `at`")
         with as_bad_request():
             at = time_in_query(request)
@@ -196,7 +198,9 @@ def _selection(request: Request) -> dict[str, Any]:
     """The argument by which the query selects its messages."""
     given = {name: request.query[name] for name in ("id", "key", "group") if name in request.query}
     if len(given) != 1:
-        raise HttpError(400, "BadRequest", "give either the query parameter `id`, `key` or `group`")
+        raise HttpError(
+            400, "BadRequest", "give either the query parameter `id` or `key`, or `group`"
+        )
     if "id" not in given:
         return given
     return {"ids": [str(operation_number(one, "message id")) for one in given["id"].split(",")]}

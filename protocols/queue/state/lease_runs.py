@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from itertools import groupby
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from ..messages import Settlement
-from .records import NO_SUSPICION, Record
 from .store import MessageStore
 
 RUN_MIN = 4
@@ -32,13 +33,7 @@ class LeaseRun:
         """Begin the first delivery of each."""
         store, ids = self._store, self._ids
         self._drop()
-        begun = [
-            Record(
-                r.id, r.row, r.at_us, 1, r.token, r.client, r.consumer, True, due_us, "",
-                r.given_due_us, r.is_retried, r.is_redriven, NO_SUSPICION, r.moved_to,
-            )
-            for r in self.records
-        ]  # fmt: skip
+        begun = [replace(one, deliveries=1, begun=True, due_us=due_us) for one in self.records]
         store.leased.update(zip(ids, begun, strict=True))
         store.shared.due.add_all(due_us, ids, store)
         store.running.update(dict.fromkeys(ids, real_time_us))

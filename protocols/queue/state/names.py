@@ -7,7 +7,7 @@ pays nothing. The keys are packed by id instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 
 import msgspec
@@ -23,13 +23,17 @@ The first is from a free-threaded Python, whose objects are larger."""
 
 LAST_ID = (1 << 64) - 1
 
+_EMPTY_HASH = blake2b(digest_size=8)
+
 
 def hash_of(name: str) -> int:
-    return int.from_bytes(blake2b(name.encode(), digest_size=8).digest())
+    state = _EMPTY_HASH.copy()  # much faster than a new one
+    state.update(name.encode())
+    return int.from_bytes(state.digest())
 
 
 def _memory(key: str) -> int:
-    return KEY_BYTES + text_memory(key)
+    return KEY_BYTES + (len(key) if key.isascii() else text_memory(key))
 
 
 _PACKING = Packing(msgspec.msgpack.Decoder(str).decode, _memory, page_entries=64)
@@ -54,6 +58,21 @@ class Names:
         self._usage.add_fixed(_memory(key) + INDEX_BYTES)
         self.keys.add(message, key)
         self._by_key.add(hash_of(key), message)
+
+    def may_have_key(self, key: str) -> bool:
+        return self._by_key.find(hash_of(key)) is not None
+
+    def add_new_keys(self, keys: Mapping[str, int]) -> bool:
+        """As `add_key` for each key with its message. Add none, and return False, if one of them
+        may be here already."""
+        hashes = list(map(hash_of, keys))
+        if self._by_key.count and any(map(self._by_key.find, hashes)):
+            return False
+        self._usage.add_fixed(sum(map(_memory, keys)) + INDEX_BYTES * len(keys))
+        self.keys.extend(list(keys.values()), list(keys))
+        for pair in zip(hashes, keys.values(), strict=True):
+            self._by_key.add(*pair)
+        return True
 
     def add_group(self, record: Record) -> None:
         self._usage.add_fixed(INDEX_BYTES)

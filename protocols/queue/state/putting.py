@@ -61,17 +61,24 @@ def put(queue: Queue, moment: Moment, operation: Put) -> Result:
     if queue.dedup.entries:
         queue.dedup.expire(moment.time_us, queue.settings.dedup_us)
     overflow = Overflow(queue, moment, operation, drops=STEP + len(rows))
-    if not (options := operation.row_options()):
-        total = _batch_size(rows)
-        if total is not None and not overflow.refusal(len(rows), total):
-            _put_fresh(queue, first, rows, moment, total)
+    options, total = operation.row_options(), _batch_size(rows)
+    is_batch = total is not None and not overflow.refusal(len(rows), total)
+    if is_batch and (not options or _add_new_keys(queue, first, options)):
+        _put_fresh(queue, first, rows, moment, total or 0)
+        return Stored(tuple(range(first, first + len(rows))))
+    if len(rows) >= BULK_MIN and not options and _are_only_delayed(rows):
+        total = sum(map(size, rows))
+        if not overflow.refusal(len(rows), total):
+            _put_all_delayed(queue, first, rows, moment, total)
             return Stored(tuple(range(first, first + len(rows))))
-        if len(rows) >= BULK_MIN and _are_only_delayed(rows):
-            total = sum(map(size, rows))
-            if not overflow.refusal(len(rows), total):
-                _put_all_delayed(queue, first, rows, moment, total)
-                return Stored(tuple(range(first, first + len(rows))))
     return _RowByRow(queue, moment, operation, overflow).put(options)
+
+
+def _add_new_keys(queue: Queue, first: int, options: Sequence[RowOptions]) -> bool:
+    """Add the rows' keys if no two messages then share one, so that `if_exists` has no effect."""
+    keys = {one.key: message for message, one in enumerate(options, first) if one.key}
+    are_distinct = len(keys) == sum([bool(one.key) for one in options])
+    return are_distinct and queue.store.own_names().add_new_keys(keys)
 
 
 def put_record(queue: Queue, message: int, row: Row, moment: Moment, delay_us: int) -> None:
@@ -159,7 +166,7 @@ class _RowByRow:
                 ids.append(known.id)
                 continue
             key, if_exists = options.key, options.if_exists
-            others = next(store.names.newest_first(key), 0) if key and if_exists != ADD else 0
+            others = bool(key) and if_exists != ADD and store.names.may_have_key(key)
             holder = edits.holder_of(store, key, moment) if others and if_exists != REPLACE else 0
             if holder and if_exists == RAISE:
                 return ids, _exists(holder)
@@ -174,9 +181,9 @@ class _RowByRow:
         return ids, None
 
     def _store(
-        self, message: int, row: Row, options: RowOptions, others: int, needs_room: bool
+        self, message: int, row: Row, options: RowOptions, others: bool, needs_room: bool
     ) -> Failure | None:
-        """`others` is set if messages have the row's key."""
+        """`others` is set if other messages may have the row's key."""
         queue, run, replaces = self._queue, self._run, others and options.if_exists == REPLACE
         if run.rows and (replaces or not run.accepts(message, row)):
             self._end_run()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -152,6 +153,7 @@ def channel_of(user):
 
     channel = SimpleNamespace(
         plugins={},
+        host=SimpleNamespace(wall=time),
         now=lambda: user.now,
         future=lambda: asyncio.get_running_loop().create_future(),
         commit=lambda step, *args: step(*args),
@@ -209,7 +211,9 @@ def test_a_program_may_catch_unavailable_from_a_with_block_and_ack_again(cluster
     asyncio.run(work())
 
 
-@pytest.mark.parametrize(("first", "counts"), [("ack", (0, 0, 0, 0)), ("reject", (0, 0, 0, 1))])
+@pytest.mark.parametrize(
+    ("first", "counts"), [("ack", (0, 0, 0, 0)), ("reject", (0, 0, 0, 1)), ("retry", (1, 0, 0, 0))]
+)
 def test_a_handlers_own_settlement_stands_through_an_outage(cluster, user, first, counts):
     fill(cluster, 1)
     message = AsyncMessage(channel_of(user), user.get("jobs").result[0], {})
@@ -435,6 +439,20 @@ def test_nothing_keeps_the_body_of_a_message_that_the_program_dropped(cluster, u
     user.done.clear()
     gc.collect()
     assert [sys.getrefcount(deliveries[n]) for n in range(2)] == [2, 2]  # the list and the argument
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+def test_a_message_that_its_loop_has_skipped_is_not_kept_for_ever(
+    cluster, user, monkeypatch, in_block
+):
+    monkeypatch.setattr(leases, "SKIPPED_MAX_S", 3.0)
+    fill(cluster, 1, QueueSettings(visibility_us=SECOND))
+    (lease,) = user.take(Subscription("jobs", LONG, auto_extend=True)).result
+    lease.receipt.skipped_at, lease.receipt.in_block = user.now, in_block
+    user.pass_time(2.5, step=0.1)
+    assert lease.receipt.auto_extend
+    user.pass_time(1.5, step=0.1)
+    assert lease.receipt.auto_extend is in_block
 
 
 def test_the_extension_schedule_follows_the_unsettled_messages(cluster, user):

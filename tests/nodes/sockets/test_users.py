@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 BODIES = {
     "/api/queue/put": {"messages": [{"body": "a"}]},
     "/api/queue/settle": {"ack": [{"id": "1", "token": 1}]},
+    "/api/queue/retry": {"id": "1", "token": 1, "body": "a"},
     "/api/queue/schedule": {"body": "a", "every": 60},
     "/api/cache/get": {"keys": ["a"]},
     "/api/cache/set": {"entries": [{"key": "a", "value": "1"}]},

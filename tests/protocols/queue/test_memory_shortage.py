@@ -32,6 +32,7 @@ from coterie.protocols.queue.messages import (
     PutSchedule,
     QueueSettings,
     RescheduleMessages,
+    Retry,
     Row,
     ScheduleRow,
     Settle,
@@ -74,7 +75,7 @@ class Node(Leader):
         refused = [
             *memory_failures(request, self.plugin, self.group.replica, self.shortage).values()
         ]
-        if not refused and isinstance(operation, Put | PutSchedule):
+        if not refused and isinstance(operation, Put | PutSchedule | Retry):
             refused = list(filter(None, [self.plugin._validate(request, operation)]))
             self.plugin._unreserve(self.plugin._puts)
         assert all(failure.code is Code.FULL for failure in refused)
@@ -493,3 +494,12 @@ def test_many_quiet_groups_come_due_only_as_fast_as_a_short_node_leases(env):
     env.wait(2)
     env.wait(1)
     assert env.table.queues["q"].store.available == RATION
+
+
+def test_a_retry_needs_room_only_for_what_it_adds(env, monkeypatch):
+    env.request(Declare("q", QueueSettings()), put(bytes(100)))
+    env.ask()
+    (held,) = env.leases()
+    monkeypatch.setattr(env.plugin.quotas, "refusal", lambda *_: Failure(Code.FULL))
+    retries = [Retry("q", held.id, held.token, Row(bytes(size))) for size in (100, 101)]
+    assert list(map(env.admits, retries)) == [True, False]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
@@ -152,7 +152,7 @@ class Job:
     def release(self, delay_s: float = 0.0) -> None:
         def release() -> None:
             with contextlib.suppress(StaleLease):  # It is back in the queue already.
-                self.message.release(delay_s)
+                self.message.release(timedelta(seconds=delay_s))
 
         self._settle(release)
 

@@ -1,16 +1,28 @@
 """The delay of a job that a worker leaves for another."""
 
-import time
 from types import SimpleNamespace
-from unittest import mock
 
-import coterie
+import pytest
+
 from coterie.clients.contrib._shared.workers import unclaimed
 
 
-def test_without_room_for_its_note_an_old_job_neither_spins_nor_dies():
-    notes = mock.Mock(**{"get.return_value": None, "set.side_effect": coterie.Full("no room")})
-    enqueued_at = time.time() - 2 * unclaimed.UNCLAIMED_S
-    message = SimpleNamespace(id="1", enqueued_at=enqueued_at, deliveries=1, token=1)
-    delay_s = unclaimed.Unclaimed(notes, "label").next_delay_s(message, "unknown task")
-    assert delay_s >= unclaimed.DELAY_MAX_S
+def message_with(headers, is_redriven=False):
+    lease = SimpleNamespace(delivery=SimpleNamespace(is_redriven=is_redriven))
+    return SimpleNamespace(headers=headers, token=1, _lease=lease)
+
+
+def test_a_job_dies_once_its_delays_add_up_to_a_day():
+    jobs, headers, delays = unclaimed.Unclaimed(), {"own": "kept"}, []
+    while passing := jobs.next_pass(message_with(headers), "unknown task"):
+        delay_s, headers = passing
+        delays.append(delay_s)
+    assert delays[0] < 1 and sum(delays) == pytest.approx(unclaimed.UNCLAIMED_S, rel=0.01)
+    assert unclaimed.without_wait(message_with(headers)) == {"own": "kept"}
+    assert jobs.next_pass(message_with(headers, is_redriven=True), "unknown task")[0] < 1
+
+
+@pytest.mark.parametrize("text", ["", "nan", "inf", "-1.0", "soon"])
+def test_a_bad_header_starts_a_new_wait(text):
+    message = message_with({unclaimed.HEADER: text})
+    assert unclaimed.Unclaimed().next_pass(message, "unknown task")[0] < 1

@@ -138,3 +138,19 @@ def test_a_slip_is_wrong_usage(run, queue, line, text):
 )
 def test_a_mistyped_queue_is_not_found(run, line):
     assert "there is no queue" in run(*line.split(), code=1)
+
+
+def test_a_tenants_jobs_are_listed_moved_and_cancelled(run, queue):
+    ids = run("put", "a", "b", "--group", "t").split()
+    later = run("put", "c", "--group", "t", "--key", "k", "--at", "2100-01-01T00:00Z")
+    assert "waits already" in run("put", "d", "--key", "k", "--if-exists", "raise", code=1)
+    assert [one["id"] for one in run("peek", "--group", "t", "--json")] == ids
+    assert run("reschedule", later, "--at", "2099-01-01 09:00") == "1"
+    (moved,) = run("delayed", "--group", "t", "--json")
+    assert moved["due_at"] == datetime(2099, 1, 1, 9).timestamp()
+    assert run("configure", "--group-order", "no", "--json")["group_order"] is False
+    running = queue.get(timeout=5)
+    assert "--running" in run("cancel", running.id, code=1)
+    assert run("cancel", "--group", "t", "--running") == "3"
+    assert "marked" in run("find", running.id)
+    assert "is not a time" in run("put", "e", "--at", "soon", code=64)

@@ -174,7 +174,6 @@ def schedule(**fields):
         (lambda api: api.put(b"", key=""), "1 to 255 bytes"),
         (lambda api: api.put(b"", key="undefined"), "placeholder"),
         (lambda api: api.put(["a", "b"], key="k", batch="true"), "one message"),
-        (lambda api: api.post("put", {"messages": [{"body": "", "key": "k"}] * 2}), "one message"),
         (lambda api: api.post("cancel"), "`id` or `key`"),
         (lambda api: api.post("cancel", id=1, key="k"), "`id` or `key`"),
         (lambda api: api.post("cancel", {"id": "1"}), "no body"),
@@ -207,3 +206,36 @@ def test_a_slip_is_refused_and_creates_no_queue(api, send, text):
 
 def test_a_large_scheduled_body_is_refused(api):
     assert schedule(every=1, body="x" * 70_000)(api).error == "TooLarge"
+
+
+def test_a_tenants_jobs_are_listed_moved_and_cancelled(api, queue):
+    messages = [{"body": str(n), "group": "t", "key": f"k{n}"} for n in range(3)]
+    later = {"body": "3", "group": "t", "at": "2100-01-01T00:00:00Z"}
+    ids = api.post("put", {"messages": [*messages, later, {"body": "other"}]}).json["ids"]
+    assert api.put(b"", key="k1", if_exists="raise").json["error"] == "KeyExists"
+    page = api.get("messages", group="t", limit=2).json
+    rest = api.get("messages", group="t", after=page["next"]).json
+    assert [one["id"] for one in page["items"] + rest["items"]] == ids[:3] and "next" not in rest
+    assert api.post("reschedule", key="k2", at="2099-01-01T01:00:00+01:00").json == {"count": 1}
+    delayed = api.get("messages", group="t", delayed="true").json["items"]
+    assert [one["due_at"] for one in delayed] == [4070908800, 4102444800]
+    running = queue.get(timeout=5)
+    assert api.post("cancel", group="t", running="true").json == {"count": 4}
+    assert api.get("messages", id=running.id).json["items"][0]["is_marked"]
+    for bad in (
+        {"at": "tomorrow"},
+        {"at": "2099-01-01T00:00"},
+        {"at": "2099-01-01T00:00Z", "delay": 1},
+    ):
+        assert api.put(b"", **bad).status == api.post("reschedule", key="k", **bad).status == 400
+
+
+def test_a_retry_keeps_all_but_the_body(api, queue):
+    job = queue.put(b"1", key="k", group="g", headers={"to": "ada"})
+    receive = "POST", f"{api.path}/receive", {"timeout": 5}
+    (first,) = http_request(api.url, *receive).json["messages"]
+    retry = {"id": job, "token": first["token"], "body": "2"}
+    assert [api.post("retry", retry).status for _ in range(2)] == [200, 409]
+    (second,) = http_request(api.url, *receive).json["messages"]
+    assert second.pop("due_at") == pytest.approx(time.time(), abs=5)
+    assert second == first | {"body": "2", "token": second["token"], "key": "k", "group": "g"}
