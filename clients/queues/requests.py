@@ -250,9 +250,8 @@ def due_at(row: Row, at: datetime) -> Row:
 
 def row_options(key: str | None, if_exists: IfExists = "keep", is_at: bool = False) -> RowOptions:
     if not isinstance(if_exists, str) or if_exists not in IF_EXISTS:
-        raise ValueError(
-            f"if_exists must be 'keep' or 'replace', or else 'add' or 'raise'; not {if_exists!r:.100}"
-        )
+        choices = "'keep' or 'replace', or else 'add' or 'raise'"
+        raise ValueError(f"if_exists must be {choices}; not {if_exists!r:.100}")
     if key is None and if_exists != "keep":
         raise ValueError(f"if_exists={if_exists!r} needs a key")
     return RowOptions(identifier("key", key), IF_EXISTS[if_exists], is_at)

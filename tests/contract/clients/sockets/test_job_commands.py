@@ -153,4 +153,4 @@ def test_a_tenants_jobs_are_listed_moved_and_cancelled(run, queue):
     assert "--running" in run("cancel", running.id, code=1)
     assert run("cancel", "--group", "t", "--running") == "3"
     assert "marked" in run("find", running.id)
-    assert "is not a time" in run("put", "e", "--at", "soon", code=64)
+    assert "is not a time" in run("put", "e", "--at", "soon", code=2)

@@ -172,6 +172,7 @@ def test_an_async_handler_is_cancelled(cluster, name, options, is_stopped):
         (lambda q: q.put(1, at=datetime.now(UTC), delay=1), ValueError, "not both"),
         (lambda q: q.put(1, at=datetime(9999, 1, 1, tzinfo=UTC)), ValueError, "100 years"),
         (lambda q: q.put(1, at=datetime(2090, 1, 1, tzinfo=UTC), ttl=9), ValueError, "expires"),
+        (lambda q: q.put(1, delay=time.time() + 60), ValueError, "Unix time"),
         (lambda q: q.put(1, if_exists="add"), ValueError, "needs a key"),
         (lambda q: q.put_many([1, 2], keys=["a"]), ValueError, "each of its 2 bodies"),
         (lambda q: q.put_many([1, 2], keys="ab"), TypeError, "keys"),

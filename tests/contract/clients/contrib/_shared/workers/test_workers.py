@@ -48,7 +48,7 @@ def test_a_job_is_retried_as_often_as_it_asks_and_then_dead(site_on, cluster, ma
         assert site.queue.dead_letters()[0].reason == "ValueError: boom"
         assert site.queue.redrive() == 1
         site.until(dead=1)
-        assert len(site.lines("tries")) > 1 + RETRIES
+        assert len(site.lines("tries")) == 2 * (1 + RETRIES)
 
 
 def test_queue_why_names_the_failure_of_jobs_that_will_be_retried(site_on, cluster, tmp_path):
