@@ -1,5 +1,5 @@
 # mypy: allow-untyped-calls, disable-error-code="import-untyped"
-"""The Celery result backend, on a durable cache.
+"""The Celery result backend, on two durable caches (results/caches.py).
 
 A result's `get()` polls, so its `on_message` callback can miss a state that lasts under 50 ms.
 A topic announces finished tasks, which ends the wait sooner. A group's `get()` polls every
@@ -8,35 +8,33 @@ A topic announces finished tasks, which ends the wait sooner. A group's `get()` 
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
-from weakref import WeakValueDictionary
 
 from celery import current_task, exceptions, states
-from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import Signature
 from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
-from ...errors import TRANSIENT_ERRORS, Full, TooLarge
+from ...errors import TRANSIENT_ERRORS, TooLarge
 from .._shared.large_values import check_size
 from .cluster import cluster_at, stored_name
-from .deferred import CHORDS, RESULTS, Deferred, broker_identity, name_for_site
+from .deferred import Deferred
+from .migration import deferred_writes
 from .options import refuse_slips, require_encryption
-from .results import packed_bodies, parents
+from .results import parents
+from .results.caches import READY, SUCCEEDED, UNFINISHED, Caches
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
-from .retries import Retries, WorkerStopping, in_worker, logger, wait_for_room
+from .retries import Retries, WorkerStopping, install_late
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0
@@ -44,16 +42,9 @@ INTERVAL_MAX_S = 1.0
 READS_PER_S = 5_000
 """Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
 
-CHORD_START, CHORD_PART = "chord start", "chord part"
-"""The targets of a chord's deferred writes. That of a deferred result is its state."""
-PART_FIELDS = ("id", "group", "group_index", "retries", "first_chord_addition")
-"""What a chord reads of a part's request, besides the body."""
-
 _failing_chain = ContextVar("failing_chain", default=False)
 _awaited: ContextVar[Any] = ContextVar("awaited", default=None)
 """What `get()` waits for. Celery's `wait_for`, which subclasses override, takes an id."""
-_bodies: WeakValueDictionary[str, Any] = WeakValueDictionary()
-"""By group, the bodies of the chords that this process is starting."""
 
 
 def _check_size(result: bytes) -> None:
@@ -76,6 +67,8 @@ def _nested_steps(steps: Iterable[Any]) -> Iterator[Any]:
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results, groups and chord progress until `result_expires`.
 
+    If their cache is full, the oldest results end earlier.
+
     ```python
     app = celery.Celery("tasks", backend="coterie://127.0.0.1:7001")
     ```
@@ -93,31 +86,41 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         require_encryption("redis_backend_use_ssl", app.conf.get("redis_backend_use_ssl"), cluster)
         transport_options = app.conf.result_backend_transport_options or {}
         refuse_slips(transport_options)
-        cache = cluster.cache("results")
+        install_late(app)
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self.failure_expires = (
             self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         )
         self._cluster = cluster
         self._lease_s = cluster.lease
-        self._keyprefix = transport_options.get("global_keyprefix") or ""
-        self.deferred_results = Deferred(cluster, name_for_site(RESULTS, self._keyprefix))
         self._retries = Retries.for_backend(app.conf)
-        self._store = Store(cache, self._retries)
+        self._caches = self._open_caches(self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
-        self._reader = Store(cache, Retries(app.conf, always=False, limit=None))
+        self._reader = self._open_caches(Retries(app.conf, always=False, limit=None))
         self._custom_set = type(self).set is not Backend.set
         """A subclass that encodes values in `set` and `get` must see each result and group."""
 
+    def _open_caches(self, retries: Retries) -> Caches:
+        recent, kept = self._cluster.result_cache("results"), self._cluster.cache("results")
+        return Caches(Store(recent, retries), Store(kept, retries), self._finality_of)
+
+    def _finality_of(self, value: bytes) -> int:
+        state = None if self._custom_set else self.decode(value).get("status")
+        if state == states.SUCCESS:
+            return SUCCEEDED
+        return READY if state in states.READY_STATES else UNFINISHED
+
+    @cached_property
+    def deferred_results(self) -> Deferred:
+        return Deferred(self._cluster, deferred_writes.queue_of_results(self.app))
+
     @cached_property
     def deferred_chords(self) -> Deferred:
-        """The queue in which a chord's writes wait while the cache is full.
+        return Deferred(self._cluster, deferred_writes.queue_of_chords(self.app))
 
-        Each broker has its own, because the worker that repeats a write may send the chord's body.
-        It is lazy, because a process that only reads results may lack the broker's library.
-        """
-        name = name_for_site(CHORDS, self._keyprefix, *broker_identity(self.app))
-        return Deferred(self._cluster, name)
+    def store_deferred(self, target: str, body: bytes) -> None:
+        """Repeat a write that release 0.9 has left in one of these two queues."""
+        deferred_writes.store(self, target, body)
 
     def __reduce__(self) -> Any:
         return super().__reduce__((), {"url": self.url, "expires": self.expires})
@@ -132,7 +135,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return parents.read(self._reader, bytes_to_str(key))
 
     def mget(self, keys: Iterable[str | bytes]) -> list[bytes | None]:
-        return self._reader.get_many_large([bytes_to_str(key) for key in keys])
+        return self._reader.get_many([bytes_to_str(key) for key in keys])
 
     def read(self, key: str) -> Any:
         """Like `get`, but a worker waits out an outage."""
@@ -141,28 +144,31 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def set(self, key: str | bytes, value: str | bytes, expires: float | None = None) -> None:
         ttl = self.expires if expires is None else expires
         _check_size(data := ensure_bytes(value))
-        self._store.set_large(bytes_to_str(key), data, ttl)
+        if (name := bytes_to_str(key)).startswith(bytes_to_str(self.task_keyprefix)):
+            self._caches.set_state(name, data, ttl)
+        else:
+            self._caches.kept.set_large(name, data, ttl)
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         self.set(key, value)  # a subclass's `set` may not take `expires`
         if (ttl := self._expires_for(state)) != self.expires:
-            self._store.touch_large(key, ttl)
+            self._caches.touch(key, ttl)
 
     def _expires_for(self, state: str) -> Any:
         return self.failure_expires if state == states.FAILURE else self.expires
 
     def delete(self, key: str | bytes) -> None:
-        self._store.delete_large(bytes_to_str(key))
+        self._caches.delete(bytes_to_str(key))
 
     def incr(self, key: str | bytes) -> int:
-        return self._store.incr(bytes_to_str(key), 1, None)
+        return self._caches.kept.incr(bytes_to_str(key), 1, None)
 
     def expire(self, key: str | bytes, value: float | timedelta | None) -> bool:
         """Return whether the key exists. As on Redis, a time that is not positive deletes it."""
         seconds = value.total_seconds() if isinstance(value, timedelta) else value
         if seconds is None or seconds > 0:
-            return self._store.touch_large(bytes_to_str(key), seconds)
-        existed = self._store.get(bytes_to_str(key)) is not None
+            return self._caches.touch(bytes_to_str(key), seconds)
+        existed = self._caches.get(bytes_to_str(key)) is not None
         self.delete(key)
         return existed
 
@@ -283,80 +289,25 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         # The limit is on the result alone: the list of a task's children may be as long as a group.
         if len(value) > CHUNK_BYTES:
             _check_size(ensure_bytes(self.encode(result)))
-        store = partial(self._store_state, task_id, value, state, getattr(request, "task", None))
         try:
-            store()
-        except Full as refusal:
-            if state in states.READY_STATES and in_worker():
-                self._defer_result(task_id, ensure_bytes(value), state, refusal)
-            elif request is not None and in_worker():
-                # The task goes on, and its next state replaces this one.
-                logger.error("The state %s of task %s is not stored: %s", state, task_id, refusal)
-            else:
-                raise
+            self.store_state(task_id, value, state, getattr(request, "task", None))
+        except TooLarge as error:
+            raise EncodeError(str(error)) from error  # as in `_check_size`
         return result
 
-    def _defer_result(self, task_id: str, value: bytes, state: str, refusal: Full) -> None:
-        """Drop a result that cannot be deferred either. Its chord and callbacks have own copies."""
-        ttl = self._expires_for(state)
-        try:
-            self._retries.call(self.deferred_results.add, state, value, refusal, ttl)
-        except Full as error:
-            logger.error("The result of task %s is lost (%s): %s", task_id, state, error)
-
-    def _store_state(self, task_id: str, value: Any, state: str, task_name: str | None) -> None:
-        """Store a task's encoded state unless it has succeeded. The first state takes one call."""
-        key, data, ttl = (
-            self.get_key_for_task(task_id),
-            ensure_bytes(value),
-            self._expires_for(state),
-        )
+    def store_state(self, task_id: str, value: Any, state: str, task_name: str | None) -> None:
+        """Store a task's encoded state unless it has succeeded."""
         if self._custom_set:
             self._retries.call(self._store_through_set, task_id, value, state)
-        elif len(data) > CHUNK_BYTES or not self._store.add(key, data, ttl):
-            old = self.decode(self._store.get_large(key))
-            if old is None or old["status"] != states.SUCCESS:
-                self._store.set_large(key, data, ttl)
+        else:
+            key = self.get_key_for_task(task_id)
+            self._caches.advance_state(key, ensure_bytes(value), self._expires_for(state))
         if state in states.READY_STATES:
             self._cluster.announcements.announce(self._topic(task_id), task_name)
 
     def _store_through_set(self, task_id: str, value: Any, state: str) -> None:
         if super()._get_task_meta_for(task_id)["status"] != states.SUCCESS:
             self._set_with_state(self.get_key_for_task(task_id), value, state)
-
-    def _store_or_defer(
-        self, store: Callable[[], None], target: str, body: Callable[[], str | bytes]
-    ) -> None:
-        """Store a chord's write. Only a worker defers it, and waits if that is refused too."""
-
-        def attempt() -> None:
-            try:
-                store()
-            except Full as refusal:
-                if not in_worker():
-                    raise
-                self._retries.call(self.deferred_chords.add, target, ensure_bytes(body()), refusal)
-
-        wait_for_room(attempt)
-
-    def store_deferred(self, target: str, body: bytes) -> None:
-        """Repeat a write that was refused. Raises `Full`."""
-        record = self.decode(body)
-        if target == CHORD_START:
-            group = record["results"] and result_from_tuple(record["results"], self.app)
-            chord_body = packed_bodies.unpack(self.app, record["body"])
-            self._chord(record["group"]).start_late(group, record["size"], chord_body)
-        elif target == CHORD_PART:
-            self._end_deferred_part(record)
-        else:
-            self._store_state(record["task_id"], self.encode(record), target, None)
-
-    def _end_deferred_part(self, record: Any) -> None:
-        state, result = record["state"], record["result"]
-        if state in states.EXCEPTION_STATES:
-            result = self.exception_to_python(result)
-        request = Context(record["request"], chord=packed_bodies.unpack(self.app, record["body"]))
-        self._end_part(request, state, result, record["cancels"])
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
@@ -374,7 +325,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if self._custom_set:
             self.set(self.get_key_for_group(group_id), value)
         else:
-            self._store.set_large(self.get_key_for_group(group_id), value, ttl)
+            self._caches.kept.set_large(self.get_key_for_group(group_id), value, ttl)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
         self.store_group(group_id, result, self.expires)
@@ -387,30 +338,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]
-        if isinstance(body, Signature):
-            _bodies[group_id] = body
-
-        def record() -> Any:
-            group = self.app.GroupResult(group_id, list(results))
-            return self._start_record(group_id, body, results=group.as_tuple())
-
-        self._store_or_defer(partial(self._chord(group_id).start, results), CHORD_START, record)
+        self.chord_of(group_id).start(results)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        store = partial(self._chord(group_id).set_size, chord_size)
-        if (body := _bodies.get(group_id)) is None:
-            with contextlib.suppress(Full):  # A group in a header knows only a part of the size.
-                store()
-        else:
-            record = partial(self._start_record, group_id, body, size=chord_size)
-            self._store_or_defer(store, CHORD_START, record)
-
-    def _start_record(self, group_id: str, body: Any, results: Any = None, size: int = 0) -> Any:
-        packed = packed_bodies.pack(self.app, body)
-        return self.encode({"group": group_id, "results": results, "size": size, "body": packed})
+        self.chord_of(group_id).set_size(chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._chord(chord_id).add(str(result.id))
+        self.chord_of(chord_id).add(str(result.id))
 
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, *, stored: bool = False, **_: Any
@@ -420,28 +354,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             return
         redelivered = (request.delivery_info or {}).get("redelivered")
         cancels = not stored and bool(redelivered or state != states.SUCCESS)
-
-        def record() -> Any:
-            fields = {name: value for name, value in vars(request).items() if name in PART_FIELDS}
-            outcome = {"state": state, "result": self.encode_result(result, state)}
-            body = packed_bodies.pack(self.app, request.chord)
-            return self.encode({"request": fields, "body": body, "cancels": cancels, **outcome})
-
-        store = partial(self._end_part, request, state, result, cancels)
         try:
-            self._store_or_defer(store, CHORD_PART, record)
+            self.chord_of(request.group).end_part(request, state, result, cancels)
         except TooLarge as error:
             raise EncodeError(f"{error}, or make the chord's body immutable") from error
 
-    def _end_part(self, request: Any, state: str, result: Any, cancels: bool) -> None:
-        chord = self._chord(request.group)
-        if cancels:
-            chord.cancel_additions(request)
-        chord.part_returned(request, state, result)
-
     def on_chord_part_lost(self, request: Any) -> None:
         """Record that a part's process died before it stored a result."""
-        self._chord(request.group).cancel_additions(request)
+        self.chord_of(request.group).cancel_additions(request)
 
-    def _chord(self, group_id: str) -> Chord:
-        return Chord(self, self._store, group_id, self._lease_s)
+    def chord_of(self, group_id: str) -> Chord:
+        return Chord(self, self._caches, group_id, self._lease_s)

@@ -7,13 +7,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ....protocols.checking import is_valid_name
+from ....protocols.mesi.messages import RESULTS_SUFFIX
 from ....protocols.queue.messages import Declaration
 from ...cache.cache import AsyncCache, Cache
 from ...queues.queue import Queue
 from ...queues.requests import library_declaration
 from .._shared.breaker import Breaker
 from .._shared.names import valid_name
-from .._shared.site import PerUrl, Site
+from .._shared.site import RESULT_SETTINGS, PerUrl, Site
 from .._shared.urls import QUEUE_DEFAULTS
 from .announcements import Announcements
 from .clock import Stopwatch
@@ -103,6 +104,10 @@ class Cluster:
 
     def cache(self, name: str, **options: Any) -> Cache:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)
+
+    def result_cache(self, name: str) -> Cache:
+        """As `Site.result_cache`."""
+        return self.cache(name + RESULTS_SUFFIX, **RESULT_SETTINGS)
 
 
 cluster_at = PerUrl(Cluster)

@@ -1,12 +1,9 @@
-"""Keeps the writes that a full queue or cache has refused to a worker, until there is room.
+"""Keeps the tasks that a full queue has refused to a worker, until there is room.
 
 By default Celery has acked a task before it runs, so a worker that gave up would lose the task's
-retry, callbacks or result. A worker that waited would starve all other tasks, even those that make
-room. So the write goes to a queue of its own, from which any worker of the site repeats it.
-
-The nodes may refuse that too. A worker then waits with a task or a chord's write, but drops a
-result. Nothing limits how many results a site's tasks produce, so they have a separate queue, and
-leave the others their share of the nodes' reserve.
+retry or callbacks. A worker that waited would starve all other tasks, even those that make room.
+So the write goes to a queue of its own, from which any worker of the site repeats it. If the nodes
+refuse that too, the worker waits.
 
 A write that fits no message waits in pieces, in a further queue that its message names. The caches
 have large values, but they may be what is full.
@@ -15,16 +12,12 @@ have large values, but they may be what is full.
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import json
 import logging
 import secrets
 import threading
 from collections.abc import Callable
-from typing import Any
-from urllib.parse import parse_qsl, urlsplit
 
-from ....protocols.queue.bounds import BODY_BYTES_MAX, LATER_MAX_US
+from ....protocols.queue.bounds import BODY_BYTES_MAX
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
 from ...queues.queue import Queue
@@ -37,44 +30,12 @@ from .retries import WorkerStopping, is_outage
 logger = logging.getLogger("coterie.celery")
 
 TASKS = "celery.deferred.tasks"
-CHORDS = "celery.deferred.chords"
-RESULTS = "celery.deferred.results"
-PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
-"""The transport options that separate sites on Redis, and on SQS."""
-TTL_MAX_S = LATER_MAX_US / 1e6
 PAUSE_S = 0.2
 """After each write that is refused again."""
 READ_S = 5
 """The longest wait for the next piece."""
 DELAY_MAX_S = 30
 """A write waits a second longer after each refusal, up to this time."""
-
-
-def name_for_site(name: str, *site: str) -> str:
-    """Return the queue name `name`, followed by a digest of the settings in `site` if any is set.
-
-    A worker repeats a write with its own settings, so sites that differ in them need separate
-    queues. The digest goes last, because permissions match the start of a queue's name.
-    """
-    if not any(site):
-        return name
-    return f"{name}.{hashlib.sha256(json.dumps(site).encode()).hexdigest()[:16]}"
-
-
-def broker_identity(app: Any) -> list[str]:
-    """Return the kind of an app's broker, its database or vhost, and the prefixes of its queues.
-
-    It makes no connection. It leaves out hosts and passwords, because a change of those would
-    rename the queue in which deferred writes wait.
-    """
-    with app.connection_for_write() as connection:
-        transport, options = connection.transport, connection.transport_options
-        kind, vhost = transport.driver_type, str(connection.virtual_host)
-        if kind == "coterie":
-            return [kind, transport.site().prefix]
-        if kind == "redis" and vhost == "/":  # A socket's URL has the database in its query.
-            vhost = dict(parse_qsl(urlsplit(connection.hostname).query)).get("virtual_host", "0")
-        return [kind, vhost, *(options.get(name) or "" for name in PREFIX_OPTIONS)]
 
 
 class Deferred:
@@ -93,20 +54,13 @@ class Deferred:
             max_deliveries=UNLIMITED_DELIVERIES,
         )
 
-    def add(self, target: str, body: bytes, refusal: Full, ttl: float | None = None) -> None:
+    def add(self, target: str, body: bytes, refusal: Full) -> None:
         """Store a refused write. Raises `Full` if the nodes refuse that too."""
         if len(body) > BODY_BYTES_MAX:
             self._put_pieces(target, body)
         else:
-            self._put(target, body, ttl)
+            self.queue.put(body, headers={"target": target})
         logger.warning("A refused write waits in the queue %s: %s", self.queue.name, refusal)
-
-    def _put(self, target: str, body: bytes, ttl: float | None) -> None:
-        if ttl:
-            with contextlib.suppress(Full):  # Full nodes may still take a message without a TTL.
-                self.queue.put(body, headers={"target": target}, ttl=min(ttl, TTL_MAX_S))
-                return
-        self.queue.put(body, headers={"target": target})
 
     def _put_pieces(self, target: str, body: bytes) -> None:
         pieces = self._queue(name := f"{self._name}.{secrets.token_hex(12)}")

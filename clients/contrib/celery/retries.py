@@ -278,6 +278,30 @@ def install(app: Any, spawns: bool) -> None:
         os.environ[STOP_FILE] = file.name
     _install_in_process(app, mmap.mmap(file.fileno() if spawns else -1, 1))
     app.steps["worker"].add(_StopWaiting)
+    _follow_shutdown()
+
+
+def install_late(app: Any) -> None:
+    """Make a worker wait whose app does not import this package, and so has missed `install`.
+
+    Celery loads a result backend at its first use. That is for the banner, before the pool starts.
+    With `--quiet` it may be in a pool process, which then learns of no stop, and waits on.
+    """
+    global _stopping
+    if not app.use_fast_trace_task:  # Only a worker sets it.
+        return
+    install_in_pool_process()
+    if _stopping is None:
+        _stopping = mmap.mmap(-1, 1)
+        signals.worker_ready.connect(_add_stop_step)
+        _follow_shutdown()
+
+
+def _add_stop_step(sender: Any, **_: object) -> None:
+    sender.controller.steps.append(_StopWaiting(sender.controller))
+
+
+def _follow_shutdown() -> None:
     signals.worker_shutting_down.connect(_on_stop_signal)
     signals.worker_shutdown.connect(_on_worker_shutdown)
 

@@ -1,4 +1,4 @@
-"""The result backend and the rate-limiter backend, each on one durable cache."""
+"""The result backend and the rate-limiter backend, on durable caches. Only results are evicted."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.counts import Count
 from ...cache.keys import key as stored_key
+from .._shared.migration.results import EarlierResults
 from .._shared.site import site_at
 from .._shared.workers.jobs import text_of
+from .._shared.workers.waiting import STORING
 from .barriers import FIRST_ID, Barriers
-from .cluster import call, current, finishing, poll
+from .cluster import call, current, finishing, in_worker, poll
 
 _NOTHING = 0, ()
 """The value of a count without additions."""
 
 
 class CoterieResultBackend(ResultBackend):
-    """Stores results for Dramatiq's `Results` middleware."""
+    """Stores results for Dramatiq's `Results` middleware. The oldest make room for new ones."""
 
     def __init__(
         self,
@@ -36,12 +38,17 @@ class CoterieResultBackend(ResultBackend):
         **options: Any,
     ) -> None:
         super().__init__(namespace=namespace, encoder=encoder, **options)
-        self.cache = site_at(url).cache("dramatiq.results")
+        self.cache = site_at(url).result_cache("dramatiq.results")
+        self._earlier = EarlierResults(site_at(url).cache("dramatiq.results"))
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         name = stored_key(self.build_message_key(message))
         wait_ms = DEFAULT_TIMEOUT if timeout is None else timeout
-        if not (data := poll(lambda: self.cache.get(name), wait_ms if block else 0)):
+
+        def read() -> Any:
+            return self._earlier.get(name) or self.cache.get(name)
+
+        if not (data := poll(read, wait_ms if block else 0)):
             raise (ResultTimeout if block else ResultMissing)(message)
         return self.unwrap_result(self.encoder.decode(data))  # type: ignore[no-untyped-call]
 
@@ -56,7 +63,12 @@ class CoterieResultBackend(ResultBackend):
     def _write(self, message: Any, wrapped: Any, ttl_ms: int) -> None:
         name = stored_key(self.build_message_key(message))
         data = self.encoder.encode(wrapped)
-        call(lambda: self.cache.set(name, data, ttl=ttl_ms / 1000))
+
+        def write() -> None:
+            self.cache.set(name, data, ttl=ttl_ms / 1000)
+            self._earlier.supersede(name)
+
+        call(lambda: STORING.call(write) if in_worker() else write())
 
 
 def _new_id() -> bytes:

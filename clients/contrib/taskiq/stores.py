@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
@@ -16,11 +18,17 @@ from ...arguments import to_seconds
 from ...cache.cache import AsyncCache
 from ...cache.keys import key
 from ...errors import CoterieError, TooLarge
+from .._shared.migration.results import AsyncEarlierResults
 from .._shared.site import Site
-from .._shared.workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
+from .._shared.workers.waiting import STORING, WORKER, Patience, logger
 from .deliveries import current, in_worker
 
 T = TypeVar("T")
+
+IS_NEEDED = "coterie_is_needed"
+"""The label of a result that a pipeline has yet to read (pipelines.py). It waits in the cache
+`taskiq.results`, which evicts nothing, and where earlier releases keep all results."""
+MOVED_AT_ONCE = 100
 
 
 class ResultIsMissingError(ResultGetError):
@@ -30,7 +38,10 @@ class ResultIsMissingError(ResultGetError):
 
 
 class CoterieResultBackend(AsyncResultBackend[T]):
-    """Keeps results and progress for `ttl`, or with None until they are deleted."""
+    """Keeps results and progress for `ttl`, or with None for as long as possible.
+
+    If their cache is full, the oldest end earlier.
+    """
 
     def __init__(
         self,
@@ -50,13 +61,14 @@ class CoterieResultBackend(AsyncResultBackend[T]):
 
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         try:
-            await self._write("results", task_id, result)
+            await self._write("results", task_id, result, is_needed=IS_NEEDED in result.labels)
         except CoterieError as error:
             if delivery := current.get():
                 delivery.on_refused(error)
             if isinstance(error, TooLarge):  # Tell the caller, who would otherwise wait in vain.
                 changes = {"is_err": True, "return_value": None, "error": error}
-                await self._write("results", task_id, result.model_copy(update=changes))
+                failed = result.model_copy(update=changes)
+                await self._write("results", task_id, failed, is_needed=IS_NEEDED in result.labels)
             raise
 
     async def is_result_ready(self, task_id: str) -> bool:
@@ -78,16 +90,50 @@ class CoterieResultBackend(AsyncResultBackend[T]):
             return None
         return TaskProgress[Any].model_validate(self.serializer.loadb(data))
 
-    async def _read(self, kind: str, task_id: str) -> bytes | None:
-        cache = self._site.async_cache(f"taskiq.{kind}")
-        data: bytes | None = await Patience(in_worker()).call_async(lambda: cache.get(key(task_id)))
-        return data
+    async def allow_eviction(self, task_ids: list[str]) -> None:
+        """Move results that a pipeline has read to the cache that evicts."""
+        kept, recent = self._kept("results"), self._recent()
 
-    async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
-        cache = self._site.async_cache(f"taskiq.{kind}")
+        async def move(names: list[str]) -> None:
+            with contextlib.suppress(TooLarge):  # The others are stored, and it would evict much.
+                await recent.set_many(await kept.get_many(names), ttl=self.ttl)
+            await kept.delete_many(names)
+
+        for start in range(0, len(task_ids), MOVED_AT_ONCE):
+            names = [key(one) for one in task_ids[start : start + MOVED_AT_ONCE]]
+            await STORING.call_async(partial(move, names))
+
+    def _recent(self) -> AsyncCache:
+        return self._site.async_result_cache("taskiq.results")
+
+    def _kept(self, kind: str) -> AsyncCache:
+        return self._site.async_cache(f"taskiq.{kind}")
+
+    async def _read(self, kind: str, task_id: str) -> bytes | None:
+        async def read() -> bytes | None:
+            earlier = await AsyncEarlierResults(self._kept(kind)).get(key(task_id))
+            return earlier or await self._recent().get(_name_of(kind, task_id))
+
+        return await Patience(in_worker()).call_async(read)
+
+    async def _write(
+        self, kind: str, task_id: str, value: BaseModel, *, is_needed: bool = False
+    ) -> None:
         data = self.serializer.dumpb(value.model_dump(mode="json"))
-        patience = Patience(True, ROOM_WAIT_S) if in_worker() else Patience()
-        await patience.call_async(lambda: cache.set(key(task_id), data, ttl=self.ttl))
+
+        async def write() -> None:
+            if is_needed:
+                await self._kept(kind).set(key(task_id), data, ttl=self.ttl)
+            else:
+                await self._recent().set(_name_of(kind, task_id), data, ttl=self.ttl)
+                await AsyncEarlierResults(self._kept(kind)).supersede(key(task_id))
+
+        await (STORING if in_worker() else Patience()).call_async(write)
+
+
+def _name_of(kind: str, task_id: str) -> str:
+    """Progress shares the results' cache, which would otherwise take twice the memory."""
+    return key(task_id) if kind == "results" else key(kind, task_id)
 
 
 class CoterieScheduleSource(ScheduleSource):

@@ -8,8 +8,7 @@ from functools import partial, partialmethod
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery, chord, group, states
-from celery.app.task import Context
+from celery import Celery, chord, group
 from celery.app.trace import build_tracer
 from kombu import Exchange, Queue
 from kombu.utils import functional
@@ -17,7 +16,6 @@ from kombu.utils import functional
 import coterie
 from coterie.clients.contrib.celery import deferred, retries
 from coterie.clients.contrib.celery.cluster import cluster_at
-from coterie.clients.contrib.celery.results import additions
 from coterie.clients.contrib.celery.worker import repeating
 
 from support.processes import until
@@ -87,11 +85,6 @@ class Site:
 
     def repeat(self):
         self.deferred._repeat_ready(threading.Event(), partial(repeating._send, self.app))
-
-    def repeat_results(self):
-        backend = self.app.backend
-        for writes in (backend.deferred_results, backend.deferred_chords):
-            writes._repeat_ready(threading.Event(), backend.store_deferred)
 
     def sent(self):
         """Take the waiting tasks, and return their arguments."""
@@ -209,24 +202,6 @@ def full_caches(monkeypatch):
         yield
 
 
-@pytest.mark.parametrize("serializer", ["json", "pickle"])
-@pytest.mark.parametrize("fails", [False, True])
-def test_a_refused_result_and_its_chord_end_later(cluster, monkeypatch, fails, serializer):
-    site = Site(
-        cluster, monkeypatch, result_serializer=serializer, accept_content=["json", "pickle"]
-    )
-    monkeypatch.setattr("celery._state._tls.current_app", site.app)
-    result = chord([site.first.s(fails and "fail")], site.first.s())()
-    monkeypatch.setattr(retries, "_stopping", bytes(1))  # as in a worker
-    with full_caches(monkeypatch):
-        site.run_first()
-    [part] = result.parent
-    assert part.state == states.PENDING
-    site.repeat_results()
-    assert type(part.result) is (KeyError if fails else type(None)) and part.ready()
-    assert (result.failed(), site.queue("celery").qsize()) == (fails, not fails)
-
-
 @pytest.fixture
 def worker(cluster, monkeypatch):
     site = Site(cluster, monkeypatch, task_publish_retry=False)
@@ -240,10 +215,11 @@ def worker(cluster, monkeypatch):
 
 @contextlib.contextmanager
 def refusing(monkeypatch, word):
-    """The caches refuse the keys that contain a word."""
+    """The caches refuse the keys that contain a word. Yields the function that makes room."""
+    words = [word]
 
     def write(original, cache, key, *args, **options):
-        if word in key:
+        if any(one in key for one in words):
             raise coterie.Full("no memory")
         return original(cache, key, *args, **options)
 
@@ -252,30 +228,36 @@ def refusing(monkeypatch, word):
             patch.setattr(
                 coterie.Cache, name, partialmethod(partial(write, getattr(coterie.Cache, name)))
             )
-        yield
+        yield words.clear
 
 
-@pytest.mark.parametrize("early_parts", [0, 1, 2])
-@pytest.mark.parametrize("header", [list, iter])
-@pytest.mark.parametrize("refused", ["", "counter", "size"])
-def test_a_refused_start_of_a_chord_is_deferred(worker, monkeypatch, refused, header, early_parts):
-    with refusing(monkeypatch, refused):
-        chord(header([worker.first.s(), worker.first.s()]), worker.first.s())()
-    for _ in range(early_parts):
-        worker.run_first()
-    worker.repeat_results()
-    for _ in range(2 - early_parts):
-        worker.run_first()
-    assert worker.sent() == [[[None, None]]]
-    assert worker.app.backend.deferred_chords.queue.stats()["acked"] == 1
+@pytest.mark.parametrize(
+    ("refused", "action"),
+    [(key, None) for key in ("counter", "header", "size", "taskset", ".0/", "task-meta")]
+    + [("added.", adder) for adder in ADDERS],
+)
+def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
+    worker, monkeypatch, refused, action
+):
+    """The worker waits for room, for these as for all of a chord's other writes."""
+    mail = worker.queue("mail")
+    mail.purge()
+    with refusing(monkeypatch, refused) as make_room:
+        monkeypatch.setattr(retries, "_wait", lambda *_: make_room())
+        chord([worker.first.s(action)], worker.mail())()
+        while message := worker.take():
+            assert mail.qsize() == 0
+            worker.run(message)
+    with worker.app.connection() as connection:
+        body = Queue("mail")(connection).get(no_ack=True)
+    assert (body.payload[0], mail.qsize()) == ([[None] * (3 if action else 1)], 0)
 
 
-def test_a_group_in_a_header_cannot_end_a_chord_that_has_not_started(worker, monkeypatch):
-    with full_caches(monkeypatch):
-        result = chord([worker.first.s(), worker.first.s()], worker.first.s())()
-    worker.app.backend.set_chord_size(result.parent.id, 1)
-    worker.run_first()
-    assert worker.sent() == [[]]
+def test_only_a_worker_waits_for_room(cluster, monkeypatch):
+    site = Site(cluster, monkeypatch)
+    with full_caches(monkeypatch), pytest.raises(coterie.Full):
+        chord([site.first.s()], site.first.s(), app=site.app)()
+    assert site.queue("celery").qsize() == 0
 
 
 def test_a_chord_whose_end_cannot_be_marked_sends_its_body_once(worker, monkeypatch):
@@ -283,89 +265,10 @@ def test_a_chord_whose_end_cannot_be_marked_sends_its_body_once(worker, monkeypa
     with refusing(monkeypatch, "finished"):
         worker.run_first()
     assert worker.sent() == [[[None]]]
-    log = worker.app.backend._chord(result.parent.id)._log
+    log = worker.app.backend.chord_of(result.parent.id)._log
     log.last_slot()
     log.delete("claim")  # as when it expires, while another process waits for it
     assert not log.claim(1)
-
-
-@pytest.mark.parametrize("refused", ["start", "part"])
-def test_a_deferred_body_keeps_arguments_that_results_cannot_hold(worker, monkeypatch, refused):
-    worker.app.conf.accept_content = ["json", "pickle"]
-    argument = {1: (2, 3), 4: {5}}
-    part, body = (worker.first.si(one).set(serializer="pickle") for one in (None, argument))
-    with full_caches(monkeypatch) if refused == "start" else contextlib.nullcontext():
-        chord([part], body)()
-    with full_caches(monkeypatch) if refused == "part" else contextlib.nullcontext():
-        worker.run_first()
-    worker.repeat_results()
-    assert list(worker.take().payload[0]) == [argument]
-
-
-def fill(writes):
-    writes.queue.configure(max_length=1)
-    writes.queue.put(b"", delay=600)
-
-
-def test_a_result_that_cannot_be_deferred_holds_up_no_worker(worker, monkeypatch, caplog):
-    fill(worker.app.backend.deferred_results)
-    [part] = chord([worker.first.s().set(link=worker.first.si("link"))], worker.first.s())().parent
-    with full_caches(monkeypatch):
-        worker.run_first()
-    assert f"The result of task {part.id} is lost" in caplog.text
-    worker.repeat_results()
-    assert worker.sent() == [["link"], [[None]]]
-
-
-def test_a_part_that_cannot_be_deferred_waits_for_room_in_either_place(worker, monkeypatch):
-    fill(worker.app.backend.deferred_chords)
-    chord([worker.first.s()], worker.first.s())()
-    with contextlib.ExitStack() as shortage:
-        shortage.enter_context(full_caches(monkeypatch))
-        monkeypatch.setattr(retries, "_wait", lambda *_: shortage.close())
-        worker.run_first()
-    assert worker.sent() == [[[None]]]
-
-
-@pytest.mark.parametrize("adder_ends_first", [False, True])
-@pytest.mark.parametrize("adder", ADDERS)
-def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
-    worker, monkeypatch, adder, adder_ends_first
-):
-    chord([worker.first.s(adder)], worker.mail())()
-    mail = worker.queue("mail")
-    mail.purge()
-    with full_caches(monkeypatch):
-        worker.run_first()
-    if adder_ends_first:
-        worker.repeat_results()
-    while waiting := list(iter(worker.take, None)):
-        for message in reversed(waiting) if adder_ends_first else waiting:
-            assert mail.qsize() == 0
-            worker.run(message)
-    worker.repeat_results()
-    with worker.app.connection() as connection:
-        body = Queue("mail")(connection).get(no_ack=True)
-    assert (body.payload[0], mail.qsize()) == ([[None] * 3], 0)
-    assert additions.OPTION not in body.properties
-
-
-@pytest.mark.parametrize("differs_by", ["namespace", "broker", "result_backend"])
-def test_another_site_repeats_no_write_of_a_chord(worker, monkeypatch, differs_by):
-    url = worker.app.backend.url
-    other = Celery(broker=url, backend=url, set_as_current=False)
-    if differs_by == "namespace":
-        other.conf.broker_url = f"{url}-other"
-    else:
-        other.conf[f"{differs_by}_transport_options"] = {"global_keyprefix": "other."}
-    [part] = chord([worker.first.s()], worker.first.s())().parent
-    with full_caches(monkeypatch):
-        worker.run_first()
-    for writes in (other.backend.deferred_results, other.backend.deferred_chords):
-        writes._repeat_ready(threading.Event(), other.backend.store_deferred)
-    worker.repeat_results()
-    assert part.state == states.SUCCESS
-    assert worker.sent() == [[[None]]]
 
 
 @pytest.fixture
@@ -425,46 +328,16 @@ def test_a_worker_polls_each_queue_of_its_tasks_backends_once(backend_of, monkey
     assert sorted(polled) == sorted(one.queue.name for one in queues)
 
 
-def test_only_a_worker_defers_a_result(cluster, monkeypatch):
-    backend = Site(cluster, monkeypatch).app.backend
-    with full_caches(monkeypatch), pytest.raises(coterie.Full):
-        backend.mark_as_done("task", 1, Context(id="task"))
-    assert backend.deferred_results.queue.qsize() == 0
-
-
-def test_a_large_result_its_chord_and_a_large_task_are_deferred(worker, monkeypatch):
-    large, backend, body = secrets.token_hex(2**20), worker.app.backend, worker.first.s()
-    [part] = (header := chord([worker.first.s()], body)().parent)
-    worker.sent()
+def test_a_large_task_is_deferred_in_pieces(worker, monkeypatch):
+    large = secrets.token_hex(2**20)
     with full_caches(monkeypatch):
-        request = Context(id=part.id, group=header.id, group_index=0, chord=body)
-        backend.mark_as_done(part.id, large, request)
         worker.first.delay(large)
-        worker.repeat_results()  # A further refusal must leave the pieces whole.
-    worker.repeat_results()
+        worker.repeat()  # A further refusal must leave the pieces whole.
     worker.repeat()
-    assert part.result == large
-    assert worker.sent() == [[[large]], [large]]
-    site = cluster_at(backend.url)
+    assert worker.sent() == [[large]]
+    site = cluster_at(worker.app.backend.url)
     names = {queue["name"].removeprefix(site.prefix) for queue in site.client.queues()}
-    assert {name for name in names if name.startswith("celery.deferred.")} == {
-        deferred.TASKS,
-        backend.deferred_chords.queue.name.removeprefix(site.prefix),
-        deferred.RESULTS,
-    }
-
-
-def test_a_result_is_deferred_without_its_ttl_if_only_that_fits(worker, monkeypatch):
-    def put(queue, body, original=coterie.Queue.put, **options):
-        if options.get("ttl"):
-            raise coterie.Full("delayed messages fill the nodes")
-        return original(queue, body, **options)
-
-    monkeypatch.setattr(coterie.Queue, "put", put)
-    with full_caches(monkeypatch):
-        worker.app.backend.mark_as_done("task", 1, Context(id="task"))
-    worker.repeat_results()
-    assert worker.app.AsyncResult("task").result == 1
+    assert {name for name in names if name.startswith("celery.deferred.")} == {deferred.TASKS}
 
 
 @pytest.mark.parametrize(

@@ -112,11 +112,11 @@ class Results:
         if self.url.startswith("redis"):
             seconds = self.backend.client.ttl(key)
             return {-2: "missing", -1: None}.get(seconds, round(seconds / 3600))
-        try:
-            seconds = cluster_at(self.url).cache("results").ttl(key)
-        except KeyError:
-            return "missing"
-        return seconds and round(seconds / 3600)
+        cluster = cluster_at(self.url)
+        for cache in (cluster.cache("results"), cluster.result_cache("results")):
+            if key in cache:
+                return (seconds := cache.ttl(key)) and round(seconds / 3600)
+        return "missing"
 
     def result_hours_left(self, task_id):
         return self.hours_left(self.backend.get_key_for_task(task_id))

@@ -72,9 +72,9 @@ def test_progress_is_seen_before_the_result_and_both_expire(broker, client, name
             assert (await task.wait_result(0.01, 30)).return_value == [1, 2]
             return task.task_id
 
-    name = coterie.key(asyncio.run(main()))
-    for kind in ("results", "progress"):
-        assert 86_000 < client.cache(f"{namespace}.taskiq.{kind}").ttl(name) <= 86_400
+    task_id, results = asyncio.run(main()), client.cache(f"{namespace}.taskiq.results.recent")
+    for name in (coterie.key(task_id), coterie.key("progress", task_id)):
+        assert 86_000 < results.ttl(name) <= 86_400
 
 
 class UnprintableError(Exception):

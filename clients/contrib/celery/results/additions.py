@@ -1,8 +1,7 @@
-"""Carries the additions to a chord that a full cache has refused, in the chord's body.
+"""Reads the additions to a chord that release 0.9 could not log, for lack of room.
 
-The chord must learn of an added part before that part or its adder returns, or it could end early.
-A deferred write may come later than that, and a task that waited for room would starve the others.
-So both tasks carry the part's id, also through retries, and log the addition just before they end.
+The adding task and the added part carry the part's id in the chord's body. The first of them to end
+logs the addition.
 """
 
 from __future__ import annotations
@@ -17,19 +16,6 @@ def carried_by(body: Any) -> list[str]:
     return list((body or {}).get("options", {}).get(OPTION, ()))
 
 
-def carrying(body: Any, task_ids: list[str]) -> dict[str, Any]:
-    """Return a copy of a body that carries only these ids."""
-    options = {name: value for name, value in body.get("options", {}).items() if name != OPTION}
-    if task_ids:
-        options[OPTION] = task_ids
+def without_additions(body: Any) -> dict[str, Any]:
+    options = {name: value for name, value in body["options"].items() if name != OPTION}
     return {**body, "options": options}
-
-
-def hand_on(request: Any, refused: list[str]) -> None:
-    """Give the part that is being added its refused id, if any, and the adder all of them.
-
-    `Task.add_to_chord` has put `request.chord` itself into the part's signature.
-    """
-    parts_body = request.chord
-    request.chord = carrying(parts_body, carried_by(parts_body) + refused)
-    parts_body.update(carrying(parts_body, refused))

@@ -20,24 +20,32 @@ start below zero by the number of parts, so that a part with a negative slot nee
 | `renewed` | Expires when the other keys need a new TTL |
 | `claim` | Identifies the process that is sending the body |
 | `finished` | Exists once the body was sent or failed, if there was room. `size` is then gone |
+
+After the end only `counter` and `finished` remain, and not for long, because nothing evicts them.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import secrets
 import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ....errors import Full
+from ....cache.requests import Entry
 from ..cluster import stored_name
 from .store import Store
 
 VOID = b""
 SLOTS_PER_RUN = 2**32
 CLAIM_POLL_S = 0.05
+FINISHED_S = 60.0
+"""For so long, a repeated part sees that its chord has finished, and leaves no keys behind. A later
+one logs itself in run 0, which has no size and so cannot end."""
+
+
+def _run_of(counter: int) -> int:
+    return (counter + SLOTS_PER_RUN // 2) // SLOTS_PER_RUN
 
 
 class Header(NamedTuple):
@@ -71,6 +79,7 @@ class ChordLog:
         """The run that the counter named when this object last used it."""
         self.ttl = expires and 2 * expires
         self._renewal_s = expires and expires / 2
+        self._finished_s = min(self.ttl or FINISHED_S, FINISHED_S)
         self._store = store
         self._counter = f"counter/{key}"
 
@@ -83,12 +92,6 @@ class ChordLog:
 
     def set_header(self, header: Header) -> None:
         self._set("header", json.dumps(header))
-
-    def leave_run(self) -> None:
-        """Go back to run 0, which needs no room."""
-        self._store.delete(self._counter)
-        self.run = 0
-        self.delete("size", "finished", "claim")
 
     def last_slot(self) -> int:
         return self._slot_of(int(self._store.get(self._counter) or 0))
@@ -171,12 +174,23 @@ class ChordLog:
 
     def finish(self, slots: range, added: Iterable[str], adders: Iterable[str]) -> None:
         """It succeeds on a full cache too, because a repeat would send the body again."""
-        with contextlib.suppress(Full):
-            self._set("finished", "")
-            self._store.touch(self._counter, self.ttl)
+        self._store.set_if_it_fits(self._key("finished"), b"", self._finished_s)
         marks = (f"added.{task_id}" for task_id in added)
         self.delete("header", "size", "added", "waste", "renewed", *marks, *slots)
         self._store.delete_many(map(self._adder_key, adders))
+
+    def is_latest_run(self) -> bool:
+        """Whether the chord has not been started again."""
+        return self._counter_of_this_run() is not None
+
+    def expire_counter(self) -> None:
+        while (counter := self._counter_of_this_run()) is not None:
+            if self._store.expire_if_unchanged(self._counter, counter, self._finished_s):
+                return
+
+    def _counter_of_this_run(self) -> Entry | None:
+        counter = self._store.entry(self._counter)
+        return counter if counter and _run_of(int(counter.value)) == self.run else None
 
     def delete(self, *names: str | int) -> None:
         self._store.delete_many_large(map(self._key, names))
@@ -187,7 +201,7 @@ class ChordLog:
         return self._store.get_large(key) or VOID
 
     def _slot_of(self, counter: int) -> int:
-        self.run = (counter + SLOTS_PER_RUN // 2) // SLOTS_PER_RUN
+        self.run = _run_of(counter)
         return counter - self.run * SLOTS_PER_RUN
 
     def _set(self, name: str, value: str | int) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from celery.result import ResultSet
 
-from .store import Store
+from .caches import Caches
 
 _batch: ContextVar[_Batch | None] = ContextVar("batch", default=None)
 
@@ -31,28 +31,28 @@ def unfinished_parents(result: Any) -> Iterator[str]:
 
 
 class _Batch:
-    def __init__(self, store: Store, keys: Iterable[str]) -> None:
-        self.store = store
+    def __init__(self, caches: Caches, keys: Iterable[str]) -> None:
+        self.caches = caches
         self.unread = set(keys)
         self.values: dict[str, bytes | None] = {}
 
 
 @contextlib.contextmanager
-def reading_together(store: Store, keys: Iterable[str]) -> Iterator[None]:
+def reading_together(caches: Caches, keys: Iterable[str]) -> Iterator[None]:
     """In the block, the first `read` of one of the keys fetches all. Each value is used once."""
-    token = _batch.set(_Batch(store, keys))
+    token = _batch.set(_Batch(caches, keys))
     try:
         yield
     finally:
         _batch.reset(token)
 
 
-def read(store: Store, key: str) -> bytes | None:
+def read(caches: Caches, key: str) -> bytes | None:
     batch = _batch.get()
-    if batch is None or batch.store is not store or key not in batch.unread:
-        return store.get_large(key)
+    if batch is None or batch.caches is not caches or key not in batch.unread:
+        return caches.get(key)
     if not batch.values:
         keys = list(batch.unread)
-        batch.values = dict(zip(keys, store.get_many_large(keys), strict=True))
+        batch.values = dict(zip(keys, caches.get_many(keys), strict=True))
     batch.unread.remove(key)
     return batch.values.pop(key)

@@ -1,4 +1,6 @@
-"""The result backend's view of its cache: any text is a key, and calls are retried.
+"""The result backend's view of a cache: any text is a key, and calls are retried.
+
+A worker also waits for room, which only a cache that evicts nothing can lack.
 
 A retried write may be applied twice. So `incr` may add more than once, and `add` may report that a
 key exists after storing it.
@@ -8,16 +10,20 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
+from typing import ParamSpec, TypeVar
 
 from .....protocols.mesi.validation import VALUE_BYTES_MAX
 from ....cache.cache import Cache
 from ....cache.requests import TTL_MAX_S, Entry
-from ....errors import TRANSIENT_ERRORS
+from ....errors import TRANSIENT_ERRORS, Full
 from ..._shared.large_values import LargeValues
 from ..cluster import stored_name, update
-from ..retries import Retries
+from ..retries import Retries, wait_for_room
 
 CHUNK_BYTES = VALUE_BYTES_MAX
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def _ttl(seconds: float | None) -> float | None:
@@ -28,7 +34,10 @@ def _ttl(seconds: float | None) -> float | None:
 class Store:
     def __init__(self, cache: Cache, retries: Retries) -> None:
         self._cache = self._parts = cache
-        self._call = retries.call
+        self._retries = retries
+
+    def _call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return wait_for_room(lambda: self._retries.call(function, *args, **kwargs))
 
     def get(self, key: str) -> bytes | None:
         return self._call(self._cache.get, stored_name(key))  # type: ignore[no-any-return]
@@ -38,18 +47,25 @@ class Store:
         found = self._call(self._cache.get_many, names)
         return [found.get(name) for name in names]
 
-    def get_with_meta(self, key: str) -> Entry:
-        return self._call(self._cache.get_with_meta, stored_name(key))
+    def entry(self, key: str) -> Entry | None:
+        try:
+            return self._call(self._cache.get_with_meta, stored_name(key))
+        except KeyError:
+            return None
 
     def set(self, key: str, value: bytes, ttl: float | None) -> None:
         self._call(self._cache.set, stored_name(key), value, ttl=_ttl(ttl))
 
+    def set_if_it_fits(self, key: str, value: bytes, ttl: float | None) -> None:
+        with contextlib.suppress(Full):
+            self._retries.call(self._cache.set, stored_name(key), value, ttl=_ttl(ttl))
+
     def add(self, key: str, value: bytes, ttl: float | None) -> bool:
         return self._call(self._cache.add, stored_name(key), value, ttl=_ttl(ttl))
 
-    def cas(self, key: str, value: bytes, version: int, ttl: float | None) -> None:
-        self._call(self._cache.cas, stored_name(key), value, version)
-        self.touch(key, ttl)
+    def expire_if_unchanged(self, key: str, entry: Entry, ttl: float) -> bool:
+        version = self._call(self._cache.cas, stored_name(key), entry.value, entry.version, ttl)
+        return version is not None
 
     def update(self, key: str, change: Callable[[bytes], bytes], ttl: float | None) -> bytes:
         value = self._call(update, self._cache, stored_name(key), change)
@@ -60,7 +76,7 @@ class Store:
         return self._call(self._cache.incr, stored_name(key), by, ttl=_ttl(ttl))
 
     def incr_at_most_once(self, key: str, ttl: float | None) -> None:
-        with contextlib.suppress(*TRANSIENT_ERRORS):
+        with contextlib.suppress(*TRANSIENT_ERRORS, Full):
             self._cache.incr(stored_name(key), ttl=_ttl(ttl))
 
     def touch(self, key: str, ttl: float | None) -> bool:

@@ -76,10 +76,10 @@ def test_sites_share_no_result_or_chord(sites):
     assert [take(app) for app in apps] == ["body", None]
 
 
-def test_results_stay_where_the_releases_stored_them(sites):
+def test_results_keep_the_keys_that_the_releases_gave_them(sites):
     app = sites.open("live:")
     app.backend.mark_as_done("a", 1)
-    [key] = cluster_at(app.backend.url).cache("results")
+    [key] = cluster_at(app.backend.url).result_cache("results")
     assert key in ("live:celery-task-meta-a", "live:_celery-task-meta-a")  # by Celery's version
 
 

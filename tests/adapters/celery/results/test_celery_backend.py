@@ -22,7 +22,7 @@ from coterie import Indeterminate, Unavailable
 from coterie.clients.contrib.celery import retries
 from coterie.clients.contrib.celery.backend import Backend
 from coterie.clients.contrib.celery.cluster import cluster_at, update
-from coterie.clients.contrib.celery.results import chords, store
+from coterie.clients.contrib.celery.results import chord_log, chords, store
 
 from support.processes import until
 
@@ -79,7 +79,11 @@ class Site:
         self.cache = cluster_at(url).cache("results")
         self.calls = Intercepted(self.cache)
         self.backend = self.app.backend
-        self.backend._store._cache = self.backend._reader._cache = self.calls
+        self.results = cluster_at(url).result_cache("results")
+        result_calls = Intercepted(self.results)
+        result_calls.hook = lambda *call: self.calls.hook(*call)
+        for caches in (self.backend._caches, self.backend._reader):
+            caches.kept._cache, caches.recent._cache = self.calls, result_calls
         self.released = ReleasedBackend(self.app, self.cache)
         self.sent = []
         self.app.send_task = lambda name, args, *_, **__: self.sent.append(args[0])
@@ -302,7 +306,7 @@ def test_a_large_result_reaches_the_body_and_leaves_no_part_in_the_log(site):
     for task_id, result in (("a", "x" * 2**21), ("a", "x" * 2**21), ("b", 1)):
         site.backend.mark_as_done(task_id, result, site.request(task_id, ignore_result=True))
     assert site.sent == [["x" * 2**21, 1]]
-    assert not list(site.backend._store._cache.keys("chunk."))
+    assert not list(site.cache.keys("chunk."))
 
 
 def test_a_part_may_have_a_large_result_if_the_body_is_immutable(site):
@@ -316,7 +320,7 @@ def test_a_part_may_have_a_large_result_if_the_body_is_immutable(site):
 def test_a_result_over_the_limit_is_an_encode_error(site):
     with pytest.raises(EncodeError, match="over 64 MiB"):
         site.backend.mark_as_done("a", "x" * 2**26)
-    assert not len(site.cache)
+    assert not len(site.results)
 
 
 def test_added_parts_are_waited_for(site):
@@ -419,7 +423,7 @@ def test_a_subclass_that_encodes_values_sees_results_and_groups(site):
     site.done("a", 0, backend)
     site.done("b", 0, backend)
     assert site.sent == [["A", ["B"]]] and backend.get_result("a") == "A"
-    assert zlib.decompress(site.cache[backend.get_key_for_group(site.group)])
+    assert zlib.decompress(site.results[backend.get_key_for_group(site.group)])
 
 
 def test_a_redelivered_task_runs_after_its_duplicate_check_met_an_outage(cluster, worker):
@@ -504,12 +508,12 @@ def test_a_fault_after_any_call_neither_stalls_a_chord_nor_ends_it_early(
     assert step >= 3
 
 
-def test_a_part_of_a_large_chord_touches_three_keys(site):
+def test_a_part_of_a_large_chord_touches_four_keys(site):
     site.start([f"t{n}" for n in range(5_000)])
     site.done("t0", 0)
     with site.counting() as keys:
         site.done("t1", 1)
-    assert len(keys) == 3
+    assert len(keys) == 4  # One is only read, for a state from release 0.9.
 
 
 @pytest.mark.parametrize("cause", ["redeliveries", "additions"])
@@ -597,7 +601,7 @@ def test_a_task_that_started_a_large_group_stores_its_result(site):
     [(_, meta)] = site.backend.get_many(["a"])
     assert len(meta["children"][0][1]) == 20_000
     site.backend.forget("a")
-    assert len(site.cache) == 0
+    assert len(site.results) == 0
 
 
 @pytest.mark.parametrize("name", ["x" * 300, "é" * 200, "a\n\0b", "é" * 115, "a/b"], ids=len)
@@ -616,6 +620,86 @@ def test_any_id_works(site, name):
 def test_results_of_the_last_release_are_found(site, name):
     site.released.mark_as_done(name, 1)
     assert site.app.AsyncResult(name).get(30) == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "read"),
+    [
+        ("RETRY", "STARTED", "STARTED"),
+        ("FAILURE", "STARTED", "STARTED"),
+        ("SUCCESS", "RETRY", "SUCCESS"),
+    ],
+)
+def test_a_state_follows_that_of_the_last_release(site, old, new, read):
+    site.released.store_result("a", None, old)
+    site.backend.store_result("a", None, new)
+    assert site.backend.get_task_meta("a", cache=False)["status"] == read
+    site.results.clear()  # as an eviction does, which must bring no older state back
+    assert site.app.AsyncResult("a").state == (old if old == read else "PENDING")
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "read"),
+    [
+        ("RETRY", "STARTED", "STARTED"),
+        ("FAILURE", "SUCCESS", "SUCCESS"),
+        ("SUCCESS", "RETRY", "SUCCESS"),
+        ("FAILURE", "RETRY", "FAILURE"),
+    ],
+)
+def test_a_later_state_of_the_last_release_counts_unless_it_is_less_final(site, new, old, read):
+    site.backend.store_result("a", None, new)
+    site.released.store_result("a", None, old)
+    assert site.backend.get_task_meta("a", cache=False)["status"] == read
+    site.backend.forget("a")
+    assert site.app.AsyncResult("a").state == "PENDING"
+
+
+def test_a_chord_needs_no_evicted_result_and_then_gives_up_its_keys(site):
+    site.start(["a", ["b", "c"]], size=3)
+    site.done("a", 0)
+    site.done("b", 0)
+    site.results.clear()
+    assert len(site.backend.restore_group(site.group, cache=False)) == 2
+    site.done("c", 1)
+    assert site.sent == [["A", ["B", "C"]]]
+    until(lambda: len(site.cache) == 2, "only the counter and the mark remain")
+    assert all(site.cache.ttl(key) <= chord_log.FINISHED_S for key in site.cache)
+    assert len(site.backend.restore_group(site.group, cache=False)) == 2
+
+
+def test_a_part_that_is_repeated_long_after_the_end_sends_no_second_body(site):
+    site.start(["a"])
+    site.done("a", 0)
+    site.cache.clear()  # as if the time had passed
+    site.done("a", 0)
+    assert site.sent == [["A"]]
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_a_chord_that_starts_again_keeps_the_keys_that_its_last_run_gives_up(site, step):
+    site.start([["a"]], size=1)
+    steps = itertools.count()
+
+    def restart_once(name, arguments, call):
+        if name in ("get_with_meta", "cas") and site.sent and next(steps) == step:
+            site.start([["a"]], size=1, group=site.group)
+        return call()
+
+    with site.hooked(restart_once):
+        site.done("a", 0)
+    assert site.sent == []
+    for key in (site.backend.get_key_for_group(site.group), *site.cache.keys("counter/")):
+        assert site.cache.ttl(key) > chord_log.FINISHED_S
+    site.done("a", 0)
+    assert site.sent == [[["A"]]]
+
+
+def test_a_result_that_fits_no_partition_of_its_cache_is_an_encode_error(cluster):
+    site = Site(cluster)
+    cluster_at(site.backend.url).client.cache(site.results.name, max_bytes=120_000).get("a")
+    with pytest.raises(EncodeError, match="max_bytes"):
+        site.backend.mark_as_done("a", "x" * 50_000)
 
 
 def test_only_a_success_is_final(site):
@@ -711,7 +795,7 @@ def test_a_generators_parts_read_only_its_size_and_only_until_it_is_known(site):
         if index == 3:
             site.backend.set_chord_size(site.group, len(names))
         calls.clear()
-        site.done(name, index)
+        site.done(name, index, ignore_result=True)
         reads.append([call for call in calls if call.startswith("get")])
     assert reads[:-1] == [["get_many"], ["get"], ["get"], ["get", "get_many"], [], [], []]
     assert site.sent == [list(names.upper())]

@@ -20,8 +20,8 @@ class Caller:
         self.app = Celery(broker="memory://", backend=url, set_as_current=False)
         self.backend = self.app.backend
         self.now, self.reads, self.batches = 0.0, [], []
-        cache = self.backend._reader._cache
-        self.backend._reader._cache = SimpleNamespace(
+        cache = self.backend._reader.recent._cache
+        self.backend._reader.recent._cache = SimpleNamespace(
             get=lambda key: self.reads.append(key) or cache.get(key),
             get_many=lambda keys: self.batches.append(len(keys)) or cache.get_many(keys),
         )

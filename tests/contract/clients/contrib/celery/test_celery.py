@@ -261,7 +261,7 @@ def test_results_expire(site):
     site.app.conf.result_expires = 1_000
     site.app.backend.mark_as_done("id", 1)
     assert site.app.AsyncResult("id").state == "SUCCESS"
-    results = site.client.cache(f"{site.name}.celery.results")
+    results = site.client.cache(f"{site.name}.celery.results.recent")
     [key] = results
     assert 900 < results.ttl(key) <= 1_000
     results.touch(key, 0.01)  # as if the time had passed
@@ -453,21 +453,20 @@ def test_a_next_step_that_its_queue_refuses_is_sent_once_there_is_room(site):
 
 
 @pytest.mark.slow
-def test_tasks_that_start_chords_on_a_full_cache_starve_no_task(tmp_path, root):
+def test_a_task_that_starts_a_chord_waits_for_room(tmp_path, root):
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "32MiB"}))
+        cluster = stack.enter_context(new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "8MiB"}))
         site = Site(cluster, stack, tmp_path, root, LEASE)
         site.env["TEST_EARLY_ACK"] = "1"
-        sent = [site.task("fan_out", length).delay() for length in (1, 2**21)]
+        sent = site.task("fan_out", 1).delay()
         results = site.client.cache(f"{site.name}.celery.results")
         for size in (500_000, 5_000, 50):
             with pytest.raises(Full):
                 for number in range(10_000):
                     results.set(f"filler/{size}/{number}", bytes(size))
         site.start("worker -c 2 -n a@test --without-mingle")
-        until(lambda: site.queue.stats()["acked"] == 6, "both tasks and their parts", WAIT)
-        site.task("record", "free").apply_async(ignore_result=True)
-        until(site.runs, "the task that stores nothing", WAIT)
-        assert not any(one.ready() for one in sent)
+        until(lambda: site.queue.stats()["acked"] == 1, "the task", WAIT)
+        assert site.task("record", "free").delay().get(WAIT) == "free"
+        assert not sent.ready()
         results.delete_prefix("filler/")
-        assert [one.get(WAIT) for one in sent] == [2, 2**21 + 1]
+        assert sent.get(WAIT) == 2

@@ -27,7 +27,6 @@ from coterie.clients.contrib.taskiq import (
     CoterieBroker,
     CoterieResultBackend,
     CoterieScheduleSource,
-    stores,
 )
 
 from support.processes import eventually
@@ -194,21 +193,21 @@ def test_the_scheduler_waits_for_room(broker, queue, caplog):
     assert queue.qsize() == 1
 
 
-def test_a_task_whose_result_finds_no_room_is_a_dead_letter(broker, queue, monkeypatch):
+def test_a_worker_waits_while_a_full_store_refuses_its_result(broker, monkeypatch, caplog):
     async def refuse(*_, **__):
-        raise coterie.Full("no memory")
+        raise coterie.Full("Redis is full")
 
-    monkeypatch.setattr(stores, "ROOM_WAIT_S", 0)
     monkeypatch.setattr(coterie.AsyncCache, "set", refuse)
     task = broker.register_task(lambda: 1, "task")
 
     async def main():
         async with working(broker):
-            await task.kiq()
-            await eventually(queue.dead_letters, "the dead letter")
+            sent = await task.kiq()
+            await eventually(lambda: "Waiting for the cluster" in caplog.text, "the wait")
+            monkeypatch.undo()
+            assert (await sent.wait_result(0.01, 30)).return_value == 1
 
     asyncio.run(main())
-    assert queue.dead_letters()[0].reason == "Full: no memory"
 
 
 def test_a_sync_task_sends_from_its_own_loop(broker):

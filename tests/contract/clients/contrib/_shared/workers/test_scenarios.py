@@ -205,46 +205,75 @@ def test_a_lowered_max_deliveries_limits_no_retries(site_on, cluster):
     assert len(site.lines("tries")) == 6
 
 
-def fill(cache):
-    for size in (100_000, 1_000):
-        with pytest.raises(coterie.Full):
-            for number in range(10_000):
-                cache.set(f"filler/{size}/{number}", bytes(size))
+def results_of(site, client):
+    return client.cache(f"{site.namespace}.{site.framework.RESULTS}.recent")
 
 
-@scenario(celery="it defers the result, as the next scenario shows")
-def test_a_job_whose_result_is_refused_waits_and_then_stays_as_a_dead_letter(site_on, framework):
+def flood(site, client):
+    """Run jobs until no earlier result is left. Nobody reads their results."""
+    acked, results = site.queue.stats()["acked"], results_of(site, client)
+    earlier = list(results)
+    while not earlier or results.get_many(earlier):
+        acked += len(site.app.send("large", [(30_000,)] * 50))
+        site.until(acked=acked)
+        earlier = earlier or list(results)
+
+
+@scenario(django="not yet")
+def test_unread_results_make_room_for_new_ones_and_status_says_so(site_on, tmp_path):
     with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
-        site = site_on(cluster, "lease=10", retries=0, processes=1)
-        sent = site.app.send("large", [(500_000,)])
-        results = client.cache(f"{site.namespace}.{framework.RESULTS}")
-        results.set("room to start", bytes(10_000))
-        fill(results)
-        results.delete("room to start")
+        site = site_on(cluster, "lease=10", processes=1)
         with site.worker():
-            until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
-            site.until(dead=1, acked=0)
-            results.delete_prefix("filler/")
-            assert site.queue.redrive() == 1
-            site.until(acked=1)
-        assert site.app.results(sent) == ["x" * 500_000]
+            flood(site, client)
+            assert site.app.results(site.app.send("large", [(30_000,)] * 3)) == ["x" * 30_000] * 3
+        status = command("status", "--endpoints", cluster.endpoints[0], cwd=tmp_path)
+        warning = f"{results_of(site, client).name!r} evicts results before their time"
+    assert f"{warning}; they now last about " in " ".join(status.stdout.split())
+    assert status.returncode == 0
 
 
-@scenario(**dict.fromkeys(["dramatiq", "taskiq", "django"], "the job stays as a dead letter"))
-def test_a_refused_result_delays_no_job_and_is_stored_once_there_is_room(site_on, framework):
+@scenario(django="not yet")
+def test_results_are_stored_after_others_have_filled_the_nodes_and_their_reserve(site_on):
     with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
-        site = site_on(cluster, "lease=2", retries=0, processes=1, threads=1)
-        sent = site.app.send("large", [(100_000,)] * 5)
-        site.app.send_group([("large", 100_000)] * 2, callback=("count", 9))
-        results = client.cache(f"{site.namespace}.{framework.RESULTS}")
-        fill(results)
+        site = site_on(cluster, "lease=10", processes=1)
         with site.worker():
-            until(lambda: site.queue.stats()["acked"] >= 7, "all jobs", 25)
-        results.delete_prefix("filler/")
+            site.until(consumers=1)
+            for prefix in "klmnopqrstuvwxyz":
+                for size in (100_000, 1_000):
+                    with pytest.raises(coterie.Full):
+                        for number in range(10_000):
+                            client.cache(prefix).set(f"{size}/{number}", bytes(size))
+            for size in (10, 100_000, 1_000):
+                for _ in range(3):
+                    assert site.app.results(site.app.send("large", [(size,)])) == ["x" * size]
+            site.until(acked=9, failed=0, dead=0)
+
+
+@scenario(
+    taskiq="its groups are a pipeline's steps, which test_taskiq_pipelines.py checks",
+    django="django.tasks has no groups",
+)
+def test_a_group_ends_although_its_members_results_were_evicted(site_on):
+    with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
+        site = site_on(cluster, "lease=10", processes=1)
+        site.app.send_group([("count", 0), ("count", 1), ("hold",)], callback=("count", 9))
         with site.worker():
-            assert site.app.results(sent) == ["x" * 100_000] * 5
-            site.until(acked=8, dead=0)
-    assert sorted(site.lines("done")) == ["9", *["large"] * 7]
+            site.until(acked=2)
+            flood(site, client)
+            site.touch("go")
+            until(lambda: "9" in site.lines("done"), "the callback")
+
+
+@scenario(django="not yet")
+def test_results_in_the_cache_of_earlier_releases_are_read(site_on, framework, cluster, client):
+    site = site_on(cluster, processes=1, retries=0)
+    sent = site.app.send("count", [(1,)]) + site.app.send("fail")
+    with site.worker():
+        until(lambda: (stats := site.queue.stats())["acked"] + stats["dead"] == 2, "both jobs")
+    results = results_of(site, client)
+    client.cache(f"{site.namespace}.{framework.RESULTS}").update(results)
+    assert results.clear() == 2
+    assert site.app.results(sent) == [1, "ValueError"]
 
 
 @scenario(
