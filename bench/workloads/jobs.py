@@ -80,7 +80,6 @@ def time_calls(queues: dict[Queue, list[str]], samples: int) -> dict[str, Timing
 
 def quiet_place(queue: Queue, groups: int) -> int:
     """Give every tenant a backlog, and count the starts until another tenant's only job."""
-    queue.configure(group_concurrency=2)  # so that the delayed jobs hold up no group
     for number in range(groups):
         queue.put_many([BODY] * BUSY_JOBS, group=f"tenant-{number}")
     quiet, started = queue.put(BODY, group="quiet"), 0

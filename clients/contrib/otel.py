@@ -96,6 +96,7 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     _patch(Inbox, "receive", _receive)
     _patch(Inbox, "receive_next", _receive)
     _patch(BaseMessage, "_settle", _settle)
+    _patch(BaseMessage, "_retry", _retry)
     _patch(BaseMessage, "_ack_in_background", _ack_in_background)
     _patch(Message, "__enter__", _sync_enter)
     _patch(Message, "__exit__", _sync_exit)
@@ -263,13 +264,27 @@ def _receive(method: Method) -> Method:
     return receive
 
 
+@contextlib.contextmanager
+def _settling(message: BaseMessage, name: str) -> Iterator[None]:
+    with _ending(_messaging_span(name, message._lease.queue.name, SpanKind.CLIENT)) as span:
+        span.set_attribute("messaging.message.id", message.id)
+        yield
+
+
 def _settle(method: Method) -> Method:
     async def settle(self: BaseMessage, verb: int, *args: Any) -> None:
-        with _ending(_messaging_span(VERBS[verb], self._lease.queue.name, SpanKind.CLIENT)) as span:
-            span.set_attribute("messaging.message.id", self.id)
+        with _settling(self, VERBS[verb]):
             await method(self, verb, *args)
 
     return settle
+
+
+def _retry(method: Method) -> Method:
+    async def retry(self: BaseMessage, /, *args: Any, **options: Any) -> None:
+        with _settling(self, "retry"):
+            await method(self, *args, **options)
+
+    return retry
 
 
 def _ack_in_background(method: Method) -> Method:

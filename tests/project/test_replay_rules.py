@@ -11,11 +11,11 @@ from support.releases import ROOT
 
 CLOSED_LIST = {
     "REAL_TIME": (2, {"plugin.py": 1}),
-    "POISON_ISOLATION": (3, {"queue/state/queue.py": 2}),
-    "CHECKED_DROP_OLDEST": (3, {"queue/state/queue.py": 1}),
-    "TTL_ENDS_DELAY": (3, {"queue/state/queue.py": 1}),
+    "POISON_ISOLATION": (3, {"queue/state/settling.py": 2}),
+    "CHECKED_DROP_OLDEST": (3, {"queue/state/overflow.py": 1}),
+    "TTL_ENDS_DELAY": (3, {"queue/state/requeueing.py": 1}),
     "FORGOTTEN_PRIMITIVES": (3, {"coordination/names.py": 1}),
-    "DEAD_LETTER_TIMES": (4, {"queue/state/queue.py": 1}),
+    "DEAD_LETTER_TIMES": (4, {"queue/state/dead_letters.py": 1}),
     "VICTIMS_KEEP_LOCKS": (6, {"lock/resolver.py": 1}),
     "REPORTED_VERSION": (6, {"session/machine.py": 1}),
     "REMOVABLE_PLUGINS": (
@@ -30,8 +30,16 @@ CLOSED_LIST = {
         },
     ),
     "CHECKED_RESULTS": (6, {"plugin_hosting/hosted_machine.py": 1}),
-    "FAILURE_CAUSES": (6, {"queue/state/queue.py": 2}),
-    "QUEUE_ACTIVITY": (6, {"queue/state/outcomes.py": 1, "queue/state/queue.py": 4}),
+    "FAILURE_CAUSES": (6, {"queue/state/settling.py": 2}),
+    "QUEUE_ACTIVITY": (
+        6,
+        {
+            "queue/state/expiring.py": 1,
+            "queue/state/leasing.py": 1,
+            "queue/state/outcomes.py": 1,
+            "queue/state/settling.py": 2,
+        },
+    ),
     "ONLY_FAILURE_COUNTS": (7, {"queue/state/outcomes.py": 1}),
     "RESERVES": (
         7,
@@ -47,8 +55,8 @@ CLOSED_LIST = {
         },
     ),
     "REPORTED_HEADS": (7, {"mesi/state/machine.py": 1}),
-    "MASS_EXPIRY": (7, {"queue/state/queue.py": 1}),
-    "DEAD_LETTER_NOTES": (7, {"queue/state/queue.py": 1}),
+    "MASS_EXPIRY": (7, {"queue/state/leasing.py": 1}),
+    "DEAD_LETTER_NOTES": (7, {"queue/state/dead_letters.py": 1}),
     "SMALL_DEADLINES": (7, {"mesi/state/machine.py": 1}),
     "CHECKSUMS": (7, {"plugin_hosting/instance.py": 1, "plugin_hosting/replica_plugins.py": 1}),
     "PLUGIN_JOURNALS": (
@@ -61,13 +69,13 @@ CLOSED_LIST = {
             "replica/replica.py": 3,
         },
     ),
-    "KEPT_DEAD_LETTERS": (8, {"queue/state/queue.py": 1}),
+    "KEPT_DEAD_LETTERS": (8, {"queue/state/dead_letters.py": 1}),
     "PUT_VARIANTS": (8, {"replica/idempotency.py": 1}),
     "ROOM_FOR_MOVES": (9, {"placement/machine.py": 1}),
     "COUNTS": (10, {"mesi/state/machine.py": 1}),
     "LOCK_REQUEST_IDS": (10, {"lock/table.py": 1}),
-    "DELAYED_RELEASE": (10, {"queue/state/queue.py": 1}),
-    "TURNS": (10, {"queue/state/queue.py": 2}),
+    "DELAYED_RELEASE": (10, {"queue/state/settling.py": 1}),
+    "TURNS": (10, {"queue/state/leasing.py": 1, "queue/state/requeueing.py": 1}),
 }
 """For each rule, its cluster version and how often each file of `protocols/` tests it."""
 

@@ -209,3 +209,9 @@ def test_calls_about_jobs_have_spans(jobs, spans):
     calls = ["find", "delayed", "reschedule", "cancel", "schedule", "schedules", "unschedule"]
     assert names(spans)[2:] == [f"queue.{call}" for call in calls]
     assert spans()[1].attributes["messaging.message.id"] == newer
+
+
+def test_a_retry_has_a_span(jobs, spans):
+    jobs.put(b"secret")
+    jobs.get(timeout=10).retry(b"secret again")
+    assert names(spans)[-1] == "retry"

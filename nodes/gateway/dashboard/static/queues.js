@@ -54,13 +54,14 @@ export async function queues(parameters) {
 }
 
 function facts(stats) {
-  const { visibility, dead_retention, group_concurrency, max_rate } = stats.settings;
+  const { visibility, dead_retention, group_concurrency, group_order, max_rate } = stats.settings;
   return [
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, `
       + `${number(stats.redelivered)} redelivered, ${number(stats.expired)} expired, `
       + `${number(stats.dropped)} dropped. Partition ${stats.partition} on ${stats.primary}.`),
     ui.note(`Visibility timeout ${duration(visibility)}, which workers can extend. `
       + `A group runs ${plural(group_concurrency, "job")} at a time (group_concurrency). `
+      + (group_order ? "" : "A job that waits for its retry holds up no other (group_order). ")
       + (max_rate ? `Jobs start at up to ${max_rate} (max_rate).` : "There is no max_rate.")
       + (dead_retention ? ` Dead letters are kept for ${duration(dead_retention)}.` : "")),
   ];
