@@ -24,6 +24,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
+from ...cache.cache import Cache
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .._shared.large_values import check_size
 from .cluster import cluster_at, stored_name
@@ -94,14 +95,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._cluster = cluster
         self._lease_s = cluster.lease
         self._retries = Retries.for_backend(app.conf)
-        self._caches = self._open_caches(self._retries)
+        results = cluster.result_cache("results")
+        self._caches = self._open_caches(results, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
-        self._reader = self._open_caches(Retries(app.conf, always=False, limit=None))
+        once = Retries(app.conf, always=False, limit=None)
+        # Without the settings, because only a write creates the cache.
+        self._reader = self._open_caches(cluster.client.cache(results.name), once)
         self._custom_set = type(self).set is not Backend.set
         """A subclass that encodes values in `set` and `get` must see each result and group."""
 
-    def _open_caches(self, retries: Retries) -> Caches:
-        recent, kept = self._cluster.result_cache("results"), self._cluster.cache("results")
+    def _open_caches(self, recent: Cache, retries: Retries) -> Caches:
+        kept = self._cluster.cache("results")
         return Caches(Store(recent, retries), Store(kept, retries), self._finality_of)
 
     def _finality_of(self, value: bytes) -> int:

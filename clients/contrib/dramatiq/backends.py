@@ -38,15 +38,17 @@ class CoterieResultBackend(ResultBackend):
         **options: Any,
     ) -> None:
         super().__init__(namespace=namespace, encoder=encoder, **options)
-        self.cache = site_at(url).result_cache("dramatiq.results")
-        self._earlier = EarlierResults(site_at(url).cache("dramatiq.results"))
+        site = site_at(url)
+        self.cache = site.result_cache("dramatiq.results")
+        self._reader = site.client.cache(self.cache.name)  # Only a write creates the cache.
+        self._earlier = EarlierResults(site.cache("dramatiq.results"))
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         name = stored_key(self.build_message_key(message))
         wait_ms = DEFAULT_TIMEOUT if timeout is None else timeout
 
         def read() -> Any:
-            return self._earlier.get(name) or self.cache.get(name)
+            return self._earlier.get(name) or self._reader.get(name)
 
         if not (data := poll(read, wait_ms if block else 0)):
             raise (ResultTimeout if block else ResultMissing)(message)

@@ -14,6 +14,7 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 from taskiq.serializers import JSONSerializer
 
+from ....protocols.mesi.messages import RESULTS_SUFFIX
 from ...arguments import to_seconds
 from ...cache.cache import AsyncCache
 from ...cache.keys import key
@@ -112,7 +113,9 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     async def _read(self, kind: str, task_id: str) -> bytes | None:
         async def read() -> bytes | None:
             earlier = await AsyncEarlierResults(self._kept(kind)).get(key(task_id))
-            return earlier or await self._recent().get(_name_of(kind, task_id))
+            # Without its settings, because only a write creates the cache.
+            recent = self._site.async_cache(f"taskiq.results{RESULTS_SUFFIX}")
+            return earlier or await recent.get(_name_of(kind, task_id))
 
         return await Patience(in_worker()).call_async(read)
 

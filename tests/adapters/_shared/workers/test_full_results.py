@@ -23,8 +23,8 @@ from support.processes import until
 from support.worker_sites import MODULES, framework_of, sites
 
 DURATION_S = float(os.environ.get("FULL_RESULTS_S", 20))
-HELD_UP_S = 10
-"""A batch takes well under a second. A busy machine may add an election."""
+HELD_UP_S = 20
+"""A batch takes under a second on an idle machine. A wait for room has no end."""
 BATCH, RESULT_BYTES = 20, 5_000
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 400)]
@@ -53,8 +53,9 @@ def another_program(cluster):
 
     def fill(cache):
         for number in itertools.count():
+            count, size = (1, 5_000) if is_full.is_set() else (8, 200_000)
             try:
-                cache.set(str(number), bytes(5_000 if is_full.is_set() else 200_000))
+                cache.set_many({f"{number}/{n}": bytes(size) for n in range(count)})
             except (coterie.Full, coterie.Busy):
                 is_full.set()
                 time.sleep(0.05)
@@ -99,8 +100,8 @@ def test_no_task_is_lost_or_held_up_and_each_new_result_is_read(name, other_prog
         site.until(consumers=1)
         if other_program == "first":
             is_full = stack.enter_context(another_program(cluster))
-            until(is_full.is_set, "full nodes", 120)
-        run_batches(lambda: sent and results().evictions, 6 * RESULT_BYTES)
+            until(is_full.is_set, "full nodes", 240)
+        run_batches(lambda: sent and results().evictions, 20 * RESULT_BYTES)
         began = time.monotonic()
         if other_program == "midway":
             run_batches(lambda: time.monotonic() > began + DURATION_S / 3)

@@ -702,6 +702,12 @@ def test_a_result_that_fits_no_partition_of_its_cache_is_an_encode_error(cluster
         site.backend.mark_as_done("a", "x" * 50_000)
 
 
+def test_a_reader_creates_no_cache(site, client):
+    backend = Backend(site.app, site.backend.url)
+    assert backend.get_task_meta("a")["status"] == "PENDING"
+    assert not client.cache(site.results.name).delete_settings()
+
+
 def test_only_a_success_is_final(site):
     for state, stored in [("STARTED", "STARTED"), ("SUCCESS", "SUCCESS"), ("RETRY", "SUCCESS")]:
         site.backend.store_result("a", None, state)
