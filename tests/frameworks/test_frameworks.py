@@ -4,6 +4,7 @@ Each program in `suites/` adapts one framework's tests. `SUITE_OPTIONS='-k chord
 it. Before you raise a version here, read its new tests for addresses of servers.
 """
 
+import json
 import os
 import shlex
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from support.database_servers import mysql, postgresql
 from support.environments import Environment, from_conda_forge
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600)]
@@ -75,6 +77,23 @@ def test_our_tests_of_tasks_on_django_6(django_6):
     )
 
 
+@pytest.mark.parametrize("vendor", ["postgresql", "mysql"])
+def test_the_outbox_on_a_database_server(django_6, tmp_path, vendor):
+    django_6.install("psycopg[binary]", "django-tenants", "pymysql")
+    is_mysql = vendor == "mysql"
+    server = (
+        mysql(from_conda_forge(tmp_path / vendor, "mysql-server")) if is_mysql else postgresql()
+    )
+    with server as database:
+        django_6.run(
+            *("pytest", "--numprocesses=0", "-k", "not tenants" if is_mysql else "", *OPTIONS),
+            "tests/adapters/django_tasks/test_django_outbox.py",
+            "tests/adapters/django_tasks/test_django_release.py",
+            SUITES / "django_servers.py",
+            TASKS_DATABASE=json.dumps(database),
+        )
+
+
 def test_a_wagtail_site_finds_every_page_after_faults(django_6):
     django_6.install("wagtail", "django-tasks-db", "psycopg[binary]")
-    django_6.run("python", SUITES / "wagtail_site.py", *OPTIONS)
+    django_6.run("python", SUITES / "wagtail_site.py", *OPTIONS, PYTHONPATH=SUITES.parents[1])

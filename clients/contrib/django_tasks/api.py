@@ -8,6 +8,8 @@ from typing import Any
 
 import django  # type: ignore[import-untyped]
 
+from .._shared.hooks import require
+
 IS_BACKPORT = django.VERSION < (6, 0)
 PACKAGE = "django_tasks" if IS_BACKPORT else "django.tasks"
 
@@ -21,6 +23,8 @@ tasks: Any = import_module(PACKAGE)
 _base = import_module(f"{PACKAGE}.base")
 _exceptions = import_module(f"{PACKAGE}.exceptions")
 _signals = import_module(f"{PACKAGE}.signals")
+if IS_BACKPORT:  # It registers the system check only as an app, which a site may omit.
+    import_module(f"{PACKAGE}.checks")
 _suffix = "Error" if IS_BACKPORT else ""
 
 task_backends: Any = tasks.task_backends
@@ -33,4 +37,4 @@ TaskResultDoesNotExist: Any = _exceptions.TaskResultDoesNotExist
 task_enqueued: Any = _signals.task_enqueued
 task_started: Any = _signals.task_started
 task_finished: Any = _signals.task_finished
-normalize_json: Any = _base.normalize_json
+normalize_json: Any = require(f"{PACKAGE}.base:normalize_json")

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, ClassVar
 
 from django.conf import settings  # type: ignore[import-untyped]
+from django.db import transaction  # type: ignore[import-untyped]
 from django.utils import timezone  # type: ignore[import-untyped]
 
 from ...cache.cache import Cache
 from ...errors import TooLarge
 from .._shared.site import Site, site_at
+from .._shared.urls import parse_worker_url
 from .._shared.workers.waiting import Patience
 from . import edits, ids, options
 from .api import (
@@ -21,16 +24,19 @@ from .api import (
     task_backends,
     task_enqueued,
 )
-from .claims import Claims
+from .changes import Cancel, CancelKey, Edit, Move, Plan
+from .databases import Databases
 from .finder import Finder, QueueNames
-from .outbox import Outbox, Sending
+from .outbox import Outbox
 from .records import Record, Task, TaskResult
-from .sender import Sender, new_send_id
-from .store import Store
-from .table import in_transaction
+from .sender import Sender
+from .store import RESULTS, Store
+from .table import Row
 
 TASK_BYTES_MAX = 1 << 20
 """The cluster's limit for a message, and for a value."""
+RESULT_BYTES = 700
+"""What a small result adds to a task."""
 GROUP_BYTES_MAX = 255
 
 
@@ -58,7 +64,9 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTaskBackend(f"the OPTIONS of TASKS[{alias!r}]: {error}") from None
         self.supports_get_result = self.settings["RESULT_TTL"] > 0
         self._names = QueueNames(self.queues)
-        self._outbox = Outbox(alias, Sending(self._send_row, self._send, self._move))
+        self.databases = Databases(alias, *(self.settings[name] for name in options.ALIASES))
+        namespace = parse_worker_url(self.settings["URL"]).prefix.removesuffix(".")
+        self._outbox = Outbox(self.databases, namespace, self._send_row)
 
     @property
     def site(self) -> Site:
@@ -67,20 +75,19 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
 
     @property
     def results(self) -> Cache:
-        return self.site.cache("tasks.results")
+        return self.site.result_cache(RESULTS)
 
     @property
     def store(self) -> Store:
-        return Store(self.results, self.settings["RESULT_TTL"])
-
-    @property
-    def _claims(self) -> Claims:
-        return Claims(self.site.cache("tasks.starts"), self.settings["RESULT_TTL"])
+        return Store(self.site, self.settings["RESULT_TTL"])
 
     @property
     def _finder(self) -> Finder:
-        ttl_s = self.settings["RESULT_TTL"]
-        return Finder(self.site, self._names, self._outbox, self._claims, self.store, ttl_s)
+        return Finder(self.site, self._names, self._outbox, self.store)
+
+    def check(self, **kwargs: Any) -> Iterator[Any]:
+        yield from super().check(**kwargs)
+        yield from self.databases.check()
 
     def validate_task(self, task: Task) -> None:
         super().validate_task(task)
@@ -92,19 +99,18 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         self.validate_task(task)
-        transactions = in_transaction()
+        transactions = self.databases.transactions()
         message_key = self._message_key(task)
-        task_id = ids.new_id(task.queue_name, message_key, is_in_outbox=bool(transactions))
+        needs_row = bool(transactions) or self._has_unsent_changes(task.queue_name, message_key)
+        task_id = ids.new_id(task.queue_name, message_key, is_in_outbox=needs_row)
         record = Record.of(task, args, kwargs, task_id, self.alias)
         record.times["enqueued_at"] = timezone.now().isoformat()
-        record.send_id = new_send_id() if transactions else ""
         result = record.to_result(self.alias)
-        record.reserve_room()
         self._check_sendable(record)
         self._names.remember(record.queue_name)
-        if transactions:
+        if needs_row:
             self._outbox.add(record, transactions)
-        elif (kept := self._send(record)) is not record:
+        elif (kept := Sender(self._finder).enqueue(record, self.patience)) is not record:
             return kept.to_result(self.alias)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -113,65 +119,61 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
         key = getattr(task, "key", None)
         return "" if key is None else ids.key_digest(self.alias, task.module_path, key)
 
+    def _has_unsent_changes(self, queue_name: str, message_key: str) -> bool:
+        return bool(message_key) and self._outbox.has_rows(ids.queue_tag(queue_name) + message_key)
+
     def _check_sendable(self, record: Record) -> None:
         """Raise `BadName` or `TooLarge` now, because after a commit nobody could handle them."""
         self.site.queue(record.queue_name)
-        size = record.reserved_bytes if self.supports_get_result else len(record.encode())
+        size = len(record.encode()) + (RESULT_BYTES if self.supports_get_result else 0)
         if size > TASK_BYTES_MAX:
             raise TooLarge(
                 f"the task takes {size} bytes, and the limit is {TASK_BYTES_MAX}; "
                 "store its arguments elsewhere, and pass a reference"
             )
 
-    def _send(self, record: Record) -> Record:
-        return Sender(self.site, self._claims).send(record, self.patience)
+    def _send_row(self, row: Row, plan: Plan) -> None:
+        Sender(self._finder).send_row(row, plan)
 
-    def _send_row(self, record: Record, is_first: bool) -> None:
-        Sender(self.site, self._claims).send_row(record, is_first)
-
-    def _move(self, record: Record) -> None:
-        edits.move_message(self._finder, record.id, record.run_after)
-
-    def send_leftovers(self, everything: bool = False) -> int:
-        """Send the tasks that commits have left in the outbox, and return their count.
+    def send_leftovers(self, everything: bool = False, database: str | None = None) -> int:
+        """Send the changes that commits have left in the outbox, and return their count.
 
         With `everything`, that includes the rows that are not due. The calling thread keeps its
         database connections. The errors of a database or a row are logged, not raised.
         """
-        return self._outbox.send_leftovers(self.patience, everything)
-
-    def is_duplicate(self, record: Record) -> bool:
-        """Claim a task of the outbox for this message, and return True if it must not run."""
-        return bool(record.send_id) and self.patience.call(
-            lambda: self._claims.is_duplicate(record)
-        )
+        databases = [database] if database else self.databases.in_use()
+        return sum(self._outbox.send_leftovers(one, self.patience, everything) for one in databases)
 
     def get_result(self, result_id: str) -> TaskResult:
         if not self.supports_get_result:
             raise NotImplementedError("this backend keeps no results, because RESULT_TTL is 0")
-        result_id = str(result_id)
-        record = self._outbox.find_uncommitted(result_id) or self.patience.call(
-            lambda: self._finder.find(result_id)
-        )
+        result_id = ids.normalized(result_id)
+        record = self.patience.call(lambda: self._finder.find(result_id))
         if record is None:
             raise TaskResultDoesNotExist(result_id)
         is_known = record.backend in task_backends.settings
         return record.to_result(record.backend if is_known else self.alias)
 
-    def cancel(self, result_id: str) -> bool:
-        """Delete a waiting task and its result. After True, the task never starts.
+    def require_committed(self, result_id: str) -> None:
+        if self._finder.is_uncommitted(result_id):
+            raise transaction.TransactionManagementError(
+                f"task {result_id} cannot start before this transaction commits; wait for it after "
+                'the commit, or in a TestCase first run call_command("coterie_worker", "--batch")'
+            )
 
-        Return False if it has finished, does not exist, or a worker has it.
+    def cancel(self, result_id: str) -> bool:
+        """Delete a waiting task and its result. In a transaction, that happens at the commit.
+
+        Return False if it has finished, does not exist, or a worker has it. After True outside a
+        transaction, the task never starts.
         """
-        return self.patience.call(lambda: edits.cancel(self._finder, str(result_id)))
+        return self._edit(Cancel(ids.normalized(result_id)))
 
     def cancel_key(self, task: Task) -> bool:
         """Cancel the waiting task with the function and the key of `task`."""
         if not (message_key := self._message_key(task)):
             raise InvalidTask("cancel() needs a key; write task.using(key=…).cancel()")
-        return self.patience.call(
-            lambda: edits.cancel_key(self._finder, task.queue_name, message_key)
-        )
+        return self._edit(CancelKey(task.queue_name, message_key))
 
     def reschedule(self, result_id: str, run_after: datetime) -> bool:
         """Give a waiting task a new time. Return False where `cancel` would."""
@@ -179,7 +181,10 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             raise TypeError(f"run_after must be a datetime, not {run_after!r:.100}")
         if settings.USE_TZ and not timezone.is_aware(run_after):
             raise InvalidTask("run_after must be an aware datetime.")
-        return self.patience.call(lambda: edits.reschedule(self._finder, str(result_id), run_after))
+        return self._edit(Move(ids.normalized(result_id), run_after.isoformat()))
+
+    def _edit(self, change: Edit) -> bool:
+        return self.patience.call(lambda: edits.edit(self._finder, change))
 
 
 def _check_own_options(task: Task) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from queue import SimpleQueue
@@ -17,6 +18,7 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
+from .._shared.hooks import MissingHook, require, require_use
 from .._shared.workers.waiting import in_thread
 
 
@@ -66,6 +68,17 @@ class SharedLoop:
         asyncio.run_coroutine_threadsafe(hand_over(), self._loop)
         here.run()
         return outcome.result()
+
+    def check_hooks(self) -> None:
+        """Raise `MissingHook` unless asgiref chooses the loop and the thread as `call` expects."""
+        require("asgiref.sync:sync_to_async", "func", "thread_sensitive", "executor")
+        require_use("asgiref.sync:SyncToAsync", "run_in_executor")  # Else the probe would hang.
+
+        async def probe() -> tuple[object, int]:
+            return asyncio.get_running_loop(), await sync_to_async(threading.get_ident)()
+
+        if self.call(probe) != (self._loop, threading.get_ident()):
+            raise MissingHook("asgiref.sync:async_to_sync", "chooses another loop or thread")
 
     def close(self) -> Future[None]:
         """Cancel what still runs. The future is done once that has ended."""

@@ -9,27 +9,26 @@ alone, and any other state is checked against the task's message.
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Collection, Iterator
-from datetime import datetime
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterator
+from typing import NamedTuple, TypeAlias
 
-from ...errors import CoterieError
 from ...queues.queue import Queue
 from ...queues.views import PeekedMessage
 from .._shared.site import Site
-from .._shared.workers.unclaimed import UNCLAIMED_S
 from . import ids
-from .claims import Claims
-from .deaths import died_at, mark_dead, search_dead_letters
+from .deaths import died_at, mark_dead
+from .migration import tasks as earlier
 from .outbox import Outbox
 from .records import Record, time_text
 from .schedules import as_run
 from .store import Store
 
-MOVED_S = 10.0
-"""A delay begins when its put arrives. A larger difference from `run_after` is a reschedule."""
+WAITING = ("ready", "delayed")
+
+
+Candidates: TypeAlias = Callable[[Queue, str, str], Iterator[PeekedMessage]]
+"""Yields the messages that may be a task's, given its id and that of its last known message."""
 
 
 class Located(NamedTuple):
@@ -72,12 +71,30 @@ class Finder(NamedTuple):
     site: Site
     names: QueueNames
     outbox: Outbox
-    claims: Claims
     store: Store
-    result_ttl_s: float
 
     def find(self, task_id: str) -> Record | None:
-        """Return the task's present state, or None if it does not exist."""
+        """Return the task's state as the caller sees it, or None if it does not exist."""
+        subject = ids.subject(task_id)
+        if not self.outbox.uncommitted(subject):
+            return self._committed(task_id)
+        plan = self.outbox.plan(subject)
+        if self.is_uncommitted(task_id):
+            return plan.enqueued.get(task_id)
+        found = self._committed(task_id)
+        return plan.applied_to(found) if found and found.status == "READY" else found
+
+    def is_uncommitted(self, task_id: str) -> bool:
+        """Whether one of this thread's open transactions has enqueued the task."""
+        own = self.outbox.uncommitted(ids.subject(task_id))
+        return any(isinstance(one, Record) and one.id == task_id for one in own)
+
+    def message_of(self, task_id: str) -> Located | None:
+        """Return the live message of the task, or of the one that stands for it."""
+        task_id = self.store.kept_for(task_id) or task_id
+        return self.locate(task_id, self.store.read(task_id))
+
+    def _committed(self, task_id: str) -> Record | None:
         stored = self.store.read(task_id)
         while True:
             if (found := self._checked(stored) if stored else self._unstarted(task_id)) is not None:
@@ -88,84 +105,77 @@ class Finder(NamedTuple):
 
     def locate(self, task_id: str, stored: Record | None) -> Located | None:
         """Return the task's ready, delayed or leased message."""
+        return self._first(task_id, stored, _live_messages)
+
+    def _first(self, task_id: str, stored: Record | None, messages: Candidates) -> Located | None:
         for name in [stored.queue_name] if stored else self.names.matching(task_id, self.site):
             queue = self.site.queue(name)
-            for message in _candidates(queue, task_id, stored):
-                if message.state != "dead" and (record := Record.decode_if_task(message.body)):
-                    as_run(record, message)
-                    if record.id == task_id:
-                        return Located(queue, message, record)
+            for message in messages(queue, task_id, stored.message_id if stored else ""):
+                if (record := record_in(message)) and record.id == task_id:
+                    return Located(queue, message, record)
         return None
 
     def _unstarted(self, task_id: str) -> Record | None:
-        found = self._in_queue(task_id)  # First, which spares the database most queries.
-        if found is None and ids.may_have_row(task_id):
-            found = self.outbox.find(task_id) or self._in_queue(task_id)
-        return None if found is None or self.claims.is_cancelled(task_id) else found
-
-    def _in_queue(self, task_id: str) -> Record | None:
-        if (located := self.locate(task_id, None)) is None:
-            return None
-        record, due_at = located.record, located.message.due_at or time.time()
-        is_moved = abs(due_at - time.time() - record.seconds_until_due()) > MOVED_S
-        if is_moved and not record.is_beyond_longest_delay:
-            record.run_after = time_text(due_at)
-        return record
+        located = self.locate(task_id, None)  # First, which spares the database most queries.
+        if located is None and ids.may_have_row(task_id):
+            if unsent := self.outbox.plan(ids.subject(task_id)).enqueued.get(task_id):
+                return unsent
+            located = self.locate(task_id, None)
+        return located.record if located else None
 
     def _checked(self, stored: Record) -> Record | None:
         """Return a stored task's state, or None if it is unfinished and has no live message."""
-        if stored.status == "SUCCESSFUL":
+        if stored.status == "SUCCESSFUL" or not stored.message_id:  # Release 0.8 stored no id.
             return stored
-        if not stored.message_id:  # Release 0.8 wrote it, and gave the message no key.
-            is_overdue = not stored.is_finished and _idle_s(stored) >= UNCLAIMED_S
-            return None if is_overdue else stored
-        message = self.site.queue(stored.queue_name).find(stored.message_id)
-        is_live = message is not None and message.state != "dead"
-        if stored.status != "FAILED":
-            return stored if is_live or self.locate(stored.id, stored) else None
-        if message and is_live and (stored.is_rejected or message.state != "leased"):  # a redrive
-            stored.status = "READY"
+        if (located := self.locate(stored.id, stored)) is None:
+            return stored if stored.status == "FAILED" else None
+        if stored.status == "FAILED" and (stored.is_rejected or located.message.state in WAITING):
+            stored.status = "READY"  # It was redriven.
             stored.times.pop("finished_at", None)
+        if stored.status == "READY":
+            stored.run_after = located.record.run_after
         return stored
 
     def _without_live_message(self, task_id: str, stored: Record | None) -> Record | None:
-        if stored is None:
-            kept = self.claims.kept_for(task_id)
-            return self.find(kept) if kept else self._died_unstarted(task_id)
-        queue = self.site.queue(stored.queue_name)
-        letter = queue.find(stored.message_id) if stored.message_id else None
-        if (letter := letter or search_dead_letters(task_id, queue)) is None:
-            return None if stored.message_id else stored
-        if letter.state == "dead":
-            mark_dead(stored, letter)
-        return stored
-
-    def _died_unstarted(self, task_id: str) -> Record | None:
-        for name in self.names.matching(task_id, self.site):
-            letter = search_dead_letters(task_id, self.site.queue(name))
-            if letter is not None and time.time() < died_at(letter) + self.result_ttl_s:
-                record = Record.decode(letter.body)
-                mark_dead(record, letter)
-                with contextlib.suppress(CoterieError):  # Only a record finds it after a redrive.
-                    self.store.add(record)
-                return record
-        return None
+        if stored is None and (kept := self.store.kept_for(task_id)):
+            return self.find(kept)
+        if (dead := self._first(task_id, stored, _dead_letters)) is None:
+            return None
+        record = stored or dead.record
+        mark_dead(record, dead.message)
+        return record if time.time() < died_at(dead.message) + self.store.ttl_s else None
 
 
-def _candidates(queue: Queue, task_id: str, stored: Record | None) -> Iterator[PeekedMessage]:
-    """Yield the messages that may be the task's, in the order in which it passes through them.
+def record_in(message: PeekedMessage) -> Record | None:
+    """Return a message's task, with the time that was last given to it. It may have none."""
+    if (record := Record.decode_if_task(message.body)) is not None:
+        as_run(record, message)
+        is_earlier = earlier.is_earlier(message.body)
+        if due_at := earlier.given_due_at(record, message) if is_earlier else message.given_due_at:
+            record.run_after = time_text(due_at)
+    return record
 
-    A key is free once a worker has prefetched its message, so several messages may have it.
-    """
-    if stored and stored.message_id and (message := queue.find(stored.message_id)):
+
+def _live_messages(queue: Queue, task_id: str, message_id: str) -> Iterator[PeekedMessage]:
+    """A key is free once a worker has prefetched its message, so several messages may have it."""
+    if message_id and (message := queue.find(message_id)) and message.state != "dead":
         yield message
-    for key in dict.fromkeys((ids.message_key(task_id), task_id)):
-        before = None
-        while message := queue.find(key=key, started=True, before=before):
-            yield message
-            before = message.id
+    for key in earlier.keys_of(task_id):
+        yield from messages_with(queue, key)
 
 
-def _idle_s(record: Record) -> float:
-    times = filter(None, (record.run_after, *record.times.values()))
-    return time.time() - max(datetime.fromisoformat(one).timestamp() for one in times)
+def _dead_letters(queue: Queue, task_id: str, message_id: str) -> Iterator[PeekedMessage]:
+    if message_id and (message := queue.find(message_id)) and message.state == "dead":
+        yield message
+    for key in earlier.keys_of(task_id):
+        after = None
+        while page := queue.dead_letters(key=key, after=after):
+            yield from page
+            after = page[-1].id
+
+
+def messages_with(queue: Queue, key: str, before: str | None = None) -> Iterator[PeekedMessage]:
+    """Yield a key's messages that are not dead, from the newest."""
+    while message := queue.find(key=key, started=True, before=before):
+        yield message
+        before = message.id

@@ -44,6 +44,21 @@ def _join(first: str, flags: int, queue_name: str, last: str) -> str:
     return f"{first}{_LOCATES | flags:x}{queue_tag(queue_name)}{last}"
 
 
+def normalized(given: object) -> str:
+    """Return the id that a caller means. A column for UUIDs adds dashes."""
+    compact = str(given).replace("-", "").lower()
+    return compact if is_valid(compact) else str(given)
+
+
+def is_valid(task_id: str) -> bool:
+    return bool(_FORMAT.fullmatch(task_id))
+
+
+def subject(task_id: str) -> str:
+    """The queue's tag and the key's digest, which the tasks with one key share."""
+    return task_id[13:]
+
+
 def queue_tag(queue_name: str) -> str:
     return digest(queue_name, 3)
 
@@ -62,9 +77,9 @@ def has_key(task_id: str) -> bool:
 
 
 def message_key(task_id: str) -> str:
-    """The key of the task's first message. That of a retry's copy is always the id."""
+    """The key of the task's message."""
     return task_id[16:] if has_key(task_id) else task_id
 
 
 def _has(task_id: str, flags: int) -> bool:
-    return bool(_FORMAT.fullmatch(task_id)) and int(task_id[12], 16) & flags == flags
+    return is_valid(task_id) and int(task_id[12], 16) & flags == flags

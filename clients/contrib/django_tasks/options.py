@@ -5,26 +5,29 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from django import db  # type: ignore[import-untyped]
+
+from ...cache.requests import TTL_MAX_S
 from .._shared.urls import parse_worker_url
-from .._shared.workers.jobs import DELAY_MAX_S
 
 NUMBERS = {"RESULT_TTL": 86_400, "RETRIES": 0, "RETRY_DELAY": 1, "TIME_LIMIT": 0}
 """With their defaults. Times are in seconds."""
-LIMITS = ("GROUP_CONCURRENCY", "MAX_RATE")
-"""Settings of the queues. Each is one value for all of them, or a dict by queue."""
-NAMES = ("URL", *NUMBERS, *LIMITS, "SCHEDULES")
+LIMITS = {"GROUP_CONCURRENCY": 1, "MAX_RATE": None}
+"""Settings of the queues, with their defaults. Each is one value for all, or a dict by queue."""
+ALIASES = {"DATABASES": ("default",), "IGNORED_DATABASES": ()}
+NAMES = ("URL", *NUMBERS, *LIMITS, *ALIASES, "SCHEDULES")
 
 
 def check_number(name: str, value: object) -> None:
-    if not isinstance(value, int | float) or not 0 <= value <= DELAY_MAX_S:
-        raise ValueError(f"{name} must be from 0 to {DELAY_MAX_S}, not {value!r}")
+    if not isinstance(value, int | float) or not 0 <= value <= TTL_MAX_S:
+        raise ValueError(f"{name} must be from 0 to {TTL_MAX_S}, not {value!r}")
 
 
 def checked(given: Mapping[str, Any], queues: Collection[str]) -> dict[str, Any]:
     """Return the options with their defaults. Raises ValueError or TypeError."""
     if unknown := given.keys() - NAMES:
         raise ValueError(f"unknown option {min(unknown)!r}; use {', '.join(NAMES)}")
-    options: dict[str, Any] = {"URL": "coterie://", "SCHEDULES": {}, **NUMBERS, **given}
+    options: dict[str, Any] = {"URL": "coterie://", "SCHEDULES": {}, **NUMBERS, **ALIASES, **given}
     parse_worker_url(options["URL"])
     for name in NUMBERS:
         check_number(name, options[name])
@@ -32,17 +35,25 @@ def checked(given: Mapping[str, Any], queues: Collection[str]) -> dict[str, Any]
         value = options.get(name)
         if queues and isinstance(value, Mapping) and (unknown := value.keys() - queues):
             raise ValueError(f"{name} names the queue {min(unknown)!r}, which QUEUES lacks")
+    for name in ALIASES:
+        if not isinstance(options[name], list | tuple):
+            raise TypeError(f"{name} must be a list of the aliases of databases")
+        if absent := [one for one in given.get(name, ()) if one not in db.connections]:
+            raise ValueError(f"{name} names {absent[0]!r}, which the setting DATABASES lacks")
+    options["DATABASES"] = [*dict.fromkeys(options["DATABASES"])]
+    if both := set(options["DATABASES"]) & set(options["IGNORED_DATABASES"]):
+        raise ValueError(f"IGNORED_DATABASES names {min(both)!r}; remove that from DATABASES")
     if not isinstance(options["SCHEDULES"], Mapping):
         raise TypeError("SCHEDULES must be a dict, with a name for each periodic task")
     return options
 
 
 def limits_of(options: Mapping[str, Any], queue_name: str) -> dict[str, Any]:
-    """The settings that the options give to one queue."""
+    """One queue's settings. They include the defaults, so that removing an option has effect."""
     limits = {}
-    for name in options.keys() & LIMITS:
-        if not isinstance(value := options[name], Mapping):
-            limits[name.lower()] = value
-        elif queue_name in value:
-            limits[name.lower()] = value[queue_name]
+    for name, default in LIMITS.items():
+        value = options.get(name, default)
+        limits[name.lower()] = (
+            value.get(queue_name, default) if isinstance(value, Mapping) else value
+        )
     return limits

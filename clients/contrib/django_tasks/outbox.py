@@ -1,239 +1,243 @@
-"""Sends a task that was enqueued in a transaction, if and only if that transaction commits.
+"""Sends a change that was made in a transaction, if and only if that transaction commits.
 
-`on_commit` alone would lose the task if the process died, or could not reach the cluster, just
-after the commit. So the transaction also writes the task to a table. The process sends the task on
-commit and deletes the row, and workers send the rows that stay behind.
+`on_commit` alone would lose the change if the process died, or could not reach the cluster, just
+after the commit. So the transaction writes it to a table. The process sends it on commit and
+deletes the row, and workers send the rows that stay behind.
 
-With transactions in several databases, each of them gets a row. The task counts as committed once
-all its rows can be read, so the order of the commits does not matter.
+Whoever sends a row first sends the earlier rows of its subject. It does not wait for their senders,
+which may be paused. So a row may have several senders at once, and `sender.py` makes that safe.
 
-A row may be sent twice, because its put and its deletion are not atomic. The backend runs only one
-of those messages.
+With transactions in several databases, each of them gets a row. The change counts as committed once
+all these copies can be read. Senders take the copy in the first of the listed databases.
 """
 
 from __future__ import annotations
 
+import contextlib
+import heapq
 import logging
 import math
+import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any
 from weakref import WeakValueDictionary
 
 from django import db  # type: ignore[import-untyped]
 from django.db import transaction  # type: ignore[import-untyped]
 
 from .._shared.workers.jobs import describe
-from .._shared.workers.waiting import OUTAGE_ERRORS, Patience
+from .._shared.workers.waiting import OUTAGE_ERRORS, Patience, in_thread
 from . import ids
+from .changes import Change, Plan, is_contended, subject_of
+from .databases import TABLE, Databases, in_transaction, table_name, use_autocommit
 from .records import Record
-from .table import TABLE, Row, Table, in_transaction, is_installed, may_have_table
+from .table import Row, Table
 
 FIRST_WAIT_S, WAIT_MAX_S = 5.0, 300.0
 """How long workers leave a row to its last sender. The wait doubles with each attempt."""
 OUTAGE_PAUSE_S = 10.0
-"""How long commits leave their tasks to the workers. Otherwise each task would cost a timeout."""
+"""How long commits leave their rows to the workers. Otherwise each row would cost a timeout."""
 DATABASE_PAUSE_S = 30.0
 """How long a worker skips a database after an error."""
 
 logger = logging.getLogger("coterie.workers")
 
 
-class Sending(NamedTuple):
-    """The calls that reach the cluster."""
-
-    row: Callable[[Record, bool], None]
-    """Gets a row's task, and whether this is the first attempt to send it."""
-    without_row: Callable[[Record], object]
-    move: Callable[[Record], None]
-    """Gives the message of a sent task that record's time."""
-
-
 @dataclass
 class Pending:
-    """A task whose transactions are open."""
+    """A change whose transactions are open. Only Django's callbacks keep it alive."""
 
-    record: Record
+    task_id: str
+    change: Change
     databases: list[str]
-    """Those that have its row."""
-    uncommitted: set[str]
-    is_cancelled: bool = False
+    uncommitted: dict[str, Any]
+    """The connections, by alias."""
+    of_subject: WeakValueDictionary[str, Pending]
+    """The pending changes of its subject in all threads, by `task_id`."""
 
 
-_pending: WeakValueDictionary[str, Pending] = WeakValueDictionary()
-"""By id. Only Django's callbacks keep an entry alive, so it ends with its transactions."""
+_pending: WeakValueDictionary[tuple[str, str], WeakValueDictionary[str, Pending]]
+_pending = WeakValueDictionary()
+"""By backend and subject."""
 
 
 class Outbox:
-    """One backend's rows in all databases."""
+    """One backend's rows in all its databases. `apply` sends a row, and deletes it."""
 
-    def __init__(self, backend: str, sending: Sending) -> None:
-        self._backend = backend
-        self._sending = sending
+    def __init__(
+        self, databases: Databases, namespace: str, apply: Callable[[Row, Plan], None]
+    ) -> None:
+        self.databases = databases
+        self._table = partial(Table, databases.backend, namespace)
+        self._apply = apply
         self._paused_until = -math.inf
         self._skipped_until: dict[str, float] = {}
 
-    def add(self, record: Record, transactions: list[str]) -> None:
-        """Write a task's rows, and send the task once these databases have committed."""
-        databases = [one for one in transactions if may_have_table(one)]
-        tables = self._tables(databases)
-        for table in tables:
-            table.require()
-        for table in tables:
-            table.insert(record.id, record.encode(), databases, FIRST_WAIT_S)
-        pending = _pending[record.id] = Pending(record, databases, set(transactions))
+    def add(self, change: Change, transactions: list[str]) -> None:
+        """Write a change's rows, and send it once these databases have committed.
+
+        Without a transaction, it goes behind the unsent changes of its subject at once.
+        """
+        if not transactions:
+            self._paused_until = -math.inf  # Its caller may rely on the effect.
+            with transaction.atomic(database := self._migrated()[0]):
+                return self.add(change, [database])
+        task_id = change.id if isinstance(change, Record) else secrets.token_hex(16)
         for database in transactions:
-            try:
-                transaction.on_commit(partial(self._on_commit, pending, database), using=database)
-            except transaction.TransactionManagementError:
-                # A manual commit has no callbacks, so a worker sends the row, if there is one.
-                if database not in databases:
-                    self._on_commit(pending, database)
+            self._table(database).insert(task_id, change, transactions, FIRST_WAIT_S)
+        subject = self.databases.backend, subject_of(change)
+        of_subject = _pending.setdefault(subject, WeakValueDictionary())
+        connections = {one: db.connections[one] for one in transactions}
+        of_subject[task_id] = new = Pending(task_id, change, transactions, connections, of_subject)
+        for database in transactions:
+            # A manual commit has no callbacks, so a worker sends the row.
+            with contextlib.suppress(transaction.TransactionManagementError):
+                transaction.on_commit(partial(self._on_commit, new, database), using=database)
 
     def _on_commit(self, pending: Pending, database: str) -> None:
-        pending.uncommitted.discard(database)
-        if pending.uncommitted:
-            return
-        _pending.pop(pending.record.id, None)
-        if pending.is_cancelled:
-            return
-        if not pending.databases:
-            self._sending.without_row(pending.record)
-        elif time.monotonic() >= self._paused_until:
-            self._try_to_send(pending.record.id, pending.databases)
-
-    def _try_to_send(self, task_id: str, databases: list[str]) -> None:
         """Raises nothing, because the caller's transaction has succeeded."""
+        pending.uncommitted.pop(database, None)
+        if pending.uncommitted or time.monotonic() < self._paused_until:
+            return
         try:
-            # Django keeps the callback after `savepoint_rollback`, which removes the row.
-            self._send(task_id, databases, Patience(), is_first=True)
+            databases = self._migrated() if is_contended(pending.change) else pending.databases
+            self._send(subject_of(pending.change), databases, only_due=False)
         except Exception as error:
             if isinstance(error, OUTAGE_ERRORS):
                 self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
-            logger.warning("A worker will send task %s: %s", task_id, describe(error))
+            logger.warning("A worker will send task %s: %s", pending.task_id, describe(error))
 
-    def find_uncommitted(self, task_id: str) -> Record | None:
-        """Return a task of one of this thread's open transactions."""
-        pending = _pending.get(task_id)
-        if pending is None or not pending.uncommitted.intersection(in_transaction()):
-            return None
-        if pending.databases:
-            return self._read(task_id, pending.databases)
-        return None if pending.is_cancelled else pending.record
+    def uncommitted(self, subject: str) -> list[Change]:
+        """Return a subject's changes in this thread's open transactions. It makes no query."""
+        of_subject = _pending.get((self.databases.backend, subject))
+        found = [ref() for ref in of_subject.valuerefs()] if of_subject else []
+        return [
+            pending.change
+            for pending in filter(None, found)
+            if any(map(_is_open_here, list(pending.uncommitted.values())))
+        ]
 
-    def find(self, task_id: str) -> Record | None:
-        """Return a task that waits in a table. Most other ids cause no query."""
-        databases = self._databases_of(task_id)
-        return self._read(task_id, databases) if databases else None
+    def has_rows(self, subject: str) -> bool:
+        return bool(self._rows(subject, self._migrated()))
 
-    def ids_with_key(self, queue_name: str, message_key: str) -> list[str]:
-        """The tasks that this thread can see in the outbox, and that have this key."""
-        ending = ids.queue_tag(queue_name) + message_key
-        pending = (ref() for ref in _pending.valuerefs())  # Other threads may change the dict.
-        found = [one.record.id for one in pending if one and one.record.id.endswith(ending)]
-        if is_installed():
-            for table in self._all_tables():
-                found += table.ids_ending_with(ending) if table.exists() else ()
-        return list(dict.fromkeys(found))
+    def plan(self, subject: str) -> Plan:
+        """Return what the subject's committed rows, and this thread's own, will do."""
+        databases = self._migrated()
+        if not any(self._table(one).is_in_strict_transaction() for one in databases):
+            return Plan(_changes(self._rows(subject, databases)))
 
-    def remove(self, task_id: str) -> None:
-        """Delete a task's rows. In a transaction, a rollback brings them back."""
-        if (pending := _pending.get(task_id)) is not None and not pending.databases:
-            pending.is_cancelled = True
-        else:
-            self._delete(task_id, self._databases_of(task_id))
-
-    def update(self, record: Record) -> None:
-        if (pending := _pending.get(record.id)) is not None and not pending.databases:
-            pending.record = record
-        else:
-            for table in self._tables(self._databases_of(record.id)):
-                table.update(record.id, record.encode())
-
-    def _databases_of(self, task_id: str) -> list[str]:
-        for table in self._all_tables() if ids.may_have_row(task_id) else ():
-            if table.exists() and (found := table.read(task_id)):
-                return found[1]
-        return []
-
-    def send_leftovers(self, patience: Patience, everything: bool) -> int:
-        """Send the rows that are due, or all rows, and return their count."""
-        count = 0
-        for table in self._all_tables():
-            if not everything and time.monotonic() < self._skipped_until.get(table.database, 0):
-                continue
+        def read_outside() -> list[Row]:
             try:
-                table.use_autocommit()
-                table.require()
-                for row in table.scan(only_due=not everything):
-                    count += self._send_row(table, row, patience)
-            except OUTAGE_ERRORS:
-                raise
-            except Exception as error:
-                self._skip(table.database, error)
-            else:
-                self._skipped_until.pop(table.database, None)
+                return self._rows(subject, databases)
+            finally:
+                db.connections.close_all()
+
+        return Plan([*_changes(in_thread(read_outside).result()), *self.uncommitted(subject)])
+
+    def send_leftovers(self, database: str, patience: Patience, everything: bool) -> int:
+        """Send a database's rows that are due, or all of them, and return their count."""
+        if not everything and time.monotonic() < self._skipped_until.get(database, 0):
+            return 0
+        count = 0
+        try:
+            use_autocommit(database)
+            self.databases.require_table(database)
+            for row in self._table(database).scan(only_due=not everything):
+                count += patience.call(partial(self._send_leftover, row, not everything))
+        except OUTAGE_ERRORS:
+            raise
+        except Exception as error:
+            if database not in self._skipped_until:
+                logger.warning("Cannot read the outbox of %r: %s", database, describe(error))
+            self._skipped_until[database] = time.monotonic() + DATABASE_PAUSE_S
+            if database not in in_transaction():
+                db.connections[database].close()  # It may be broken.
+        else:
+            self._skipped_until.pop(database, None)
         return count
 
-    def _skip(self, database: str, error: Exception) -> None:
-        if database not in self._skipped_until:
-            logger.warning("Cannot read the outbox of %r: %s", database, describe(error))
-        self._skipped_until[database] = time.monotonic() + DATABASE_PAUSE_S
-        if database not in in_transaction():
-            db.connections[database].close()  # It may be broken.
-
-    def _send_row(self, table: Table, row: Row, patience: Patience) -> bool:
-        """Return whether the task was sent. If not, its row waits for the next attempt."""
-        if not table.take(row, min(FIRST_WAIT_S * 2 ** min(row.attempts + 1, 10), WAIT_MAX_S)):
-            return False
+    def _send_leftover(self, row: Row, only_due: bool) -> int:
+        subject = row.subject or ids.subject(row.task_id)
+        is_plain = subject == ids.subject(row.task_id) and not ids.has_key(row.task_id)
         try:
-            for one in self._tables(row.databases):
-                one.use_autocommit()
-            if self._send(row.task_id, row.databases, patience, is_first=False):
-                return True
-            if table.has_outlived_transactions(row):
-                table.delete(row.task_id)
+            for database in row.databases if is_plain else {*row.databases, *self.databases.listed}:
+                use_autocommit(database)
+            if self._has_all_copies(row):
+                return self._send(
+                    subject, row.databases if is_plain else self._migrated(), only_due
+                )
+            if row.table.take(row, _wait_s(row)) and row.table.has_outlived_transactions(row):
+                row.table.delete(row.id)
         except OUTAGE_ERRORS:
             raise
         except Exception as error:
             logger.error("Task %s stays in the table %s: %s", row.task_id, TABLE, describe(error))
-            table.note_error(row, describe(error))
-        return False
+        return 0
 
-    def _send(
-        self, task_id: str, databases: list[str], patience: Patience, *, is_first: bool
-    ) -> bool:
-        """Send a task and delete its rows. Return False if it lacks one of them."""
-        if (record := self._read(task_id, databases)) is None:
-            return False
+    def _send(self, subject: str, databases: Sequence[str], only_due: bool) -> int:
+        """Send a subject's rows in their order, and return their count. An error ends that."""
+        count = 0
+        while True:
+            rows = self._rows(subject, databases)
+            plan = Plan(_changes(rows))
+            for row in rows:
+                if only_due and (not row.is_due or (row.attempts and row.table.is_locked(row))):
+                    return count
+                if not row.table.take(row, _wait_s(row)):
+                    break
+                self._send_taken(row, plan)
+                count += 1
+            else:
+                return count
 
-        def send() -> None:
-            # While a worker waits out an outage, the task may be sent by another, and cancelled.
-            if current := record if is_first else self._read(task_id, databases):
-                self._sending.row(current, is_first)
+    def _send_taken(self, row: Row, plan: Plan) -> None:
+        try:
+            self._apply(row, plan)
+        except Exception as error:
+            if not isinstance(error, (db.Error, *OUTAGE_ERRORS)):
+                row.table.note_error(row, describe(error))
+            raise
+        for table in self._other_tables(row):
+            if (copy := table.id_of(row.task_id)) is not None:
+                table.delete(copy)
+        # A test sends the rows of a transaction that never commits.
+        if of_subject := _pending.get((self.databases.backend, row.subject or "")):
+            of_subject.pop(row.task_id, None)
 
-        patience.call(send)
-        # Whoever has rescheduled the row meanwhile may have found no message yet.
-        if (latest := self._read(task_id, databases)) and latest.run_after != record.run_after:
-            patience.call(partial(self._sending.move, latest))
-        self._delete(task_id, databases)
-        return True
+    def _rows(self, subject: str, databases: Sequence[str]) -> list[Row]:
+        """Return one copy of each change. Only their times can order the rows of two databases."""
+        listed = [one for one in self.databases.listed if one in databases]
+        found = [self._table(one).read(subject) for one in listed]
+        return [
+            row
+            for row in heapq.merge(*found, key=lambda row: row.created_at)
+            if row.table.database == next(one for one in listed if one in row.databases)
+            and self._has_all_copies(row)
+        ]
 
-    def _read(self, task_id: str, databases: list[str]) -> Record | None:
-        """Return None unless each of the databases has the task's row."""
-        first, *others = self._tables(databases)
-        found = first.read(task_id)
-        has_all = all(table.has(task_id) for table in others)
-        return Record.decode(found[0]) if found and has_all else None
+    def _has_all_copies(self, row: Row) -> bool:
+        return all(one.id_of(row.task_id) is not None for one in self._other_tables(row))
 
-    def _delete(self, task_id: str, databases: list[str]) -> None:
-        for table in self._tables(databases):
-            table.delete(task_id)
+    def _other_tables(self, row: Row) -> list[Table]:
+        return [self._table(one) for one in row.databases if one != row.table.database]
 
-    def _tables(self, databases: list[str]) -> list[Table]:
-        return [Table(self._backend, database) for database in databases]
+    def _migrated(self) -> list[str]:
+        return [one for one in self.databases.in_use() if table_name(one)]
 
-    def _all_tables(self) -> list[Table]:
-        return self._tables([one for one in db.connections if may_have_table(one)])
+
+def _is_open_here(connection: Any) -> bool:
+    """A change stays pending after its commit while earlier callbacks run."""
+    return db.connections[connection.alias] is connection and bool(connection.in_atomic_block)
+
+
+def _changes(rows: Iterable[Row]) -> Iterable[Change]:
+    for row in rows:
+        with contextlib.suppress(ValueError, TypeError, KeyError):  # Its sender reports that.
+            yield row.change
+
+
+def _wait_s(row: Row) -> float:
+    return float(min(FIRST_WAIT_S * 2 ** min(row.attempts, 10), WAIT_MAX_S))

@@ -14,17 +14,14 @@ from asgiref.sync import sync_to_async
 from django.conf import settings  # type: ignore[import-untyped]
 from django.utils.module_loading import import_string  # type: ignore[import-untyped]
 
-from .._shared.workers.jobs import DELAY_MAX_S
 from .api import BaseTask, InvalidTask, TaskError, normalize_json, tasks
 
 COPIES = "tasks.retries"
-"""The cache of the retries' copies."""
+"""The cache in which release 0.9 has left the bodies of retries."""
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 TRACEBACKS_MAX = 10
 TRACEBACK_CHARACTERS = 10_000
 RECORD_BYTES_MAX = 1 << 20
-RESERVE_BYTES = 700
-"""A task that starts keeps room for a small result, so it can finish in a cache that is full."""
 _ALWAYS = ("id", "priority", "run_after", "args", "kwargs", "value")
 """The fields whose empty values are no defaults."""
 
@@ -51,7 +48,8 @@ class Task(BaseTask):  # type: ignore[misc]
 
         Args:
             key: At most one task of this function with this key waits for its first run.
-            if_exists: If one waits, "keep" enqueues nothing, and "replace" cancels that one.
+            if_exists: If one waits, "keep" enqueues nothing, and "replace" lets no older task with
+                the key start.
             group: Groups take turns, and each runs up to `GROUP_CONCURRENCY` tasks at once.
         """
         task: Task = BaseTask.using(self, **djangos)
@@ -79,7 +77,10 @@ class TaskResult(tasks.TaskResult):  # type: ignore[misc]
         return self.value
 
     def refresh(self) -> None:
-        latest = self.task.get_backend().get_result(self.id)
+        """Raises if the task waits for the caller's own commit, as a loop would never end."""
+        backend = self.task.get_backend()
+        latest = backend.get_result(self.id)
+        backend.require_committed(self.id)
         for name in ("task", "status", "errors", "worker_ids", "value", *TIMES):
             object.__setattr__(self, name, getattr(latest, name))
 
@@ -117,16 +118,11 @@ class Record:
     errors: list[tuple[str, str]] = field(default_factory=list)
     worker_ids: list[str] = field(default_factory=list)
     value: Any = None
-    reserved_bytes: int = 0
-    """The least size in the cache while the task is unfinished."""
     backend: str = ""
     """The alias in `TASKS`. A task without one belongs to any alias."""
-    send_id: str = ""
-    """Differs between the messages of a task that the outbox has sent twice."""
     message_id: str = ""
-    deliveries: int = 0
     token: int = 0
-    """The latest attempt's message, how often that had been delivered, and its lease."""
+    """The latest attempt's message, and its lease."""
     uncounted_errors: int = 0
     """How many errors use up no retry, such as those from before a redrive."""
     is_rejected: bool = False
@@ -175,18 +171,8 @@ class Record:
         text = json.dumps(values, ensure_ascii=False, separators=(",", ":"))
         return text.encode(errors="surrogatepass")
 
-    def reserve_room(self) -> None:
-        self.reserved_bytes = len(self.encode()) + RESERVE_BYTES
-
     def seconds_until_due(self) -> float:
-        return max(_timestamp(self.run_after) - time.time(), 0) if self.run_after else 0
-
-    @property
-    def is_beyond_longest_delay(self) -> bool:
-        """Whether `run_after` was further away than a queue can delay a message."""
-        if not self.run_after:
-            return False
-        return _timestamp(self.run_after) - _timestamp(self.times["enqueued_at"]) > DELAY_MAX_S
+        return max(timestamp(self.run_after) - time.time(), 0) if self.run_after else 0
 
     def is_for(self, backend: str) -> bool:
         return self.backend in ("", backend)
@@ -203,7 +189,7 @@ class Record:
     def take_history(self, stored: Record) -> None:
         """Add the attempts that a message's body lacks, as after a crash or a redrive.
 
-        The body may also be ahead, if a full cache has refused a write.
+        The body may also be ahead, if the cache has evicted a record.
         """
         failures = 0 if stored.status == "FAILED" else self.failures  # A redrive starts anew.
         self.errors = max(stored.errors, self.errors, key=len)
@@ -257,7 +243,7 @@ def time_text(timestamp: float) -> str:
     return datetime.fromtimestamp(timestamp, UTC if settings.USE_TZ else None).isoformat()
 
 
-def _timestamp(text: str) -> float:
+def timestamp(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 

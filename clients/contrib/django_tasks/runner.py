@@ -50,7 +50,8 @@ class Runner:
         """Run each queue on threads of its own."""
         consumers: dict[Consumer, Future[None]] = {}
         has_ended = threading.Event()
-        in_thread(partial(self._send_leftovers, has_ended))
+        for database in self._worker.backend.databases.in_use():  # One may hang.
+            in_thread(partial(self._send_leftovers, database, has_ended))
         in_thread(partial(self._keep_schedules, has_ended))
         look_at = 0.0
         try:
@@ -110,10 +111,10 @@ class Runner:
         except OUTAGE_ERRORS as error:
             logger.warning("Waiting for the cluster: %s", error)
 
-    def _send_leftovers(self, has_ended: threading.Event) -> None:
+    def _send_leftovers(self, database: str, has_ended: threading.Event) -> None:
         while not has_ended.is_set():
             try:
-                self._worker.backend.send_leftovers()
+                self._worker.backend.send_leftovers(database=database)
             except Exception:
                 logger.exception("The outbox was not sent, and will be tried again")
             with contextlib.suppress(db.Error):

@@ -53,7 +53,6 @@ class Periodic(NamedTuple):
         options = {name: entry[name] for name in OPTIONS if name in entry}
         task = import_string(entry["task"]).using(backend=backend, **options)
         record = Record.of(task, entry.get("args", ()), entry.get("kwargs", {}), "", backend)
-        record.reserve_room()
         record.id = ids.digest(f"{record.encode()!r}{times!r}", 32)
         return cls(record, times)
 

@@ -1,68 +1,93 @@
-"""Keeps the records of the tasks that have started, in a cache."""
+"""Keeps the records of the tasks that have started, in a cache that evicts its oldest.
+
+A task's message has all that it needs to run, so a lost record loses only a result.
+
+The cache also has a *note* for a task of the outbox that has had two senders, or has found its key
+taken. The first note stands:
+
+| Note | Meaning |
+|---|---|
+| a message's id | Only that message may run |
+| `NO_MESSAGE` | The task was cancelled before it was sent |
+| `KEPT` and a task's id | That task held the key, and stands for this one |
+"""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
 
-from ...cache.cache import Cache
 from ...cache.keys import key
+from ...cache.requests import TTL_MAX_S
 from ...errors import Full, TooLarge
-from .._shared.workers.jobs import DELAY_MAX_S
+from .._shared.migration.results import EarlierResults
+from .._shared.site import Site
+from . import ids
+from .migration.claims import Claims
 from .records import Record
+
+RESULTS = "tasks.results"
+BACKLOG_S = 7 * 86_400
+"""How long a note, or the record of an unfinished task, outlasts the task's time."""
+NO_MESSAGE, KEPT = "none", "kept:"
 
 
 class Store:
-    """With a `ttl_s` of 0, it keeps nothing. Each call is safe to repeat, and none waits."""
+    """With a `ttl_s` of 0, it keeps no records. Each call is safe to repeat, and none waits."""
 
-    def __init__(self, cache: Cache, ttl_s: float) -> None:
-        self._cache = cache
-        self._ttl_s = ttl_s
+    def __init__(self, site: Site, ttl_s: float) -> None:
+        self._cache = site.result_cache(RESULTS)
+        self._earlier = EarlierResults(site.cache(RESULTS))
+        self._site = site
+        self.ttl_s = ttl_s
 
     def read(self, task_id: str) -> Record | None:
-        data = self._cache.get(key(task_id)) if self._ttl_s else None
-        return None if data is None else Record.decode(data)
+        if not self.ttl_s:
+            return None
+        stored = _decode(self._cache.get(key(task_id)))
+        if stored is not None and stored.status == "SUCCESSFUL":
+            return stored
+        earlier = self._earlier.get(key(task_id))
+        return _decode(earlier or self._cache.get(key(task_id)))
 
     def delete(self, task_id: str) -> None:
-        if self._ttl_s:
+        if self.ttl_s:
             self._cache.delete(key(task_id))
+            self._earlier.supersede(key(task_id))
 
-    def add(self, record: Record) -> None:
-        """Store a record, unless the task has one."""
-        if self._ttl_s:
-            self._cas(record, 0)
-
-    def start(self, task_id: str, started: Callable[[Record | None], Record]) -> Record | None:
+    def start(
+        self, task_id: str, started: Callable[[Record | None], Record], *, is_fresh: bool
+    ) -> Record | None:
         """Store and return `started(the stored record)`. Return None if the task has succeeded.
 
-        Most tasks have no record yet, so they need only one write and no read. Raises `Full` if
-        such a task finds no room, because it could not store its result either.
+        A task that `is_fresh` most likely has no record, so it needs one write and no read.
         """
-        stored, version = None, 0
-        while True:
-            record = started(stored)
-            try:
-                if not self._ttl_s or self._cas(record, version):
-                    return record
-            except TooLarge:
-                return record
-            except Full:
-                if stored is not None:  # That record holds the room for a small result.
-                    return record
-                if key(task_id) not in self._cache:
-                    raise
-            stored, version = self._read_with_version(task_id)
-            if stored is not None and stored.status == "SUCCESSFUL":
-                return None
+        if not self.ttl_s:
+            return started(None)
+        earlier = None if is_fresh else _decode(self._earlier.get(key(task_id)))
+        stored, version = earlier, 0
+        while stored is None or stored.status != "SUCCESSFUL":
+            record = started(earlier or stored)
             if stored is not None and stored.token == record.token:  # an earlier call stored it
-                return stored
+                record = stored
+            else:
+                try:
+                    if not self._cas(record, version):
+                        stored, version = self._read_with_version(task_id)
+                        continue
+                except (Full, TooLarge):
+                    return record
+            if earlier is not None:
+                self._earlier.supersede(key(task_id))
+            return record
+        return None
 
     def write(self, record: Record, delay_s: float = 0) -> None:
         """Store a state, unless this worker was paused and another has finished the task."""
-        if not self._ttl_s:
+        if not self.ttl_s:
             return
         if record.status == "SUCCESSFUL":
-            self._cache.set(key(record.id), record.encode(), ttl=self._ttl_s)
+            self._cache.set(key(record.id), record.encode(), ttl=self.ttl_s)
             return
         while True:
             stored, version = self._read_with_version(record.id)
@@ -70,14 +95,36 @@ class Store:
             if status == "SUCCESSFUL" or (status == "FAILED" and record.status == "READY"):
                 return
             if self._cas(record, version, delay_s):
+                self._earlier.supersede(key(record.id))
                 return
 
     def note_rejection(self, record: Record) -> None:
         """Mark a failed task's record, unless a redrive has started the task again."""
-        stored, version = self._read_with_version(record.id) if self._ttl_s else (None, 0)
+        stored, version = self._read_with_version(record.id) if self.ttl_s else (None, 0)
         if stored is not None and (stored.status, stored.token) == ("FAILED", record.token):
             stored.is_rejected = True
             self._cas(stored, version)
+
+    def note(self, task_id: str) -> str:
+        found = self._cache.get(key(task_id, "note")) if ids.may_have_row(task_id) else None
+        return str(found.decode()) if found else ""
+
+    def add_note(self, task_id: str, note: str, delay_s: float) -> str:
+        """Store a note unless the task has one, and return the note that stands."""
+        ttl_s = self._ttl_while_waiting_s(delay_s)
+        is_first = self._cache.add(key(task_id, "note"), note.encode(), ttl=ttl_s)
+        return note if is_first else self.note(task_id) or note
+
+    def is_void(self, message_id: str, record: Record) -> bool:
+        """Whether a message must not run. A retry has passed this check before."""
+        return not record.worker_ids and self.note(record.id) not in ("", message_id)
+
+    def kept_for(self, task_id: str) -> str | None:
+        """Return the id of the task that stands for this one."""
+        if not (ids.has_key(task_id) and ids.may_have_row(task_id)):
+            return None
+        note = self.note(task_id) or Claims(self._site).read(task_id)
+        return note.removeprefix(KEPT) if note.startswith(KEPT) else None
 
     def _read_with_version(self, task_id: str) -> tuple[Record | None, int]:
         with contextlib.suppress(KeyError):
@@ -86,9 +133,12 @@ class Store:
         return None, 0
 
     def _cas(self, record: Record, version: int, delay_s: float = 0) -> bool:
-        """The record of an unfinished task outlasts a long backlog."""
-        data, ttl_s = record.encode(), self._ttl_s
-        if not record.is_finished:
-            data = data.ljust(record.reserved_bytes)
-            ttl_s += min(delay_s, DELAY_MAX_S) + 7 * 86_400
-        return bool(self._cache.cas(key(record.id), data, version, ttl_s))
+        ttl_s = self.ttl_s if record.is_finished else self._ttl_while_waiting_s(delay_s)
+        return bool(self._cache.cas(key(record.id), record.encode(), version, ttl_s))
+
+    def _ttl_while_waiting_s(self, delay_s: float) -> float:
+        return min(delay_s + BACKLOG_S + self.ttl_s, TTL_MAX_S)
+
+
+def _decode(data: bytes | None) -> Record | None:
+    return None if data is None else Record.decode(data)

@@ -2,148 +2,159 @@
 
 No query sends a model's signals. A receiver that enqueues a task for every save or deletion would
 otherwise never end.
+
+The ids of one subject's rows have the order of their commits:
+
+| Database | Why |
+|---|---|
+| SQLite | It has one writer at a time |
+| PostgreSQL | A trigger gives a row its id at the commit |
+| MySQL | It has no such triggers, so a transaction locks the subject before its insert |
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django import db  # type: ignore[import-untyped]
-from django.apps import apps  # type: ignore[import-untyped]
+from django.db.models import Q  # type: ignore[import-untyped]
 from django.db.models.functions import Now  # type: ignore[import-untyped]
 
-from .api import InvalidTaskBackend
-from .apps import CoterieTasksConfig as App
+from . import changes, ids
+from .changes import Change
+from .databases import TABLE, table_name
+from .migration.outbox import earlier_rows
 
-TABLE = "coterie_tasks_outbox"
 PAGE_ROWS = 100
 TRANSACTION_MAX = timedelta(days=1)
 """A transaction that has not committed after so long counts as rolled back."""
-
-_migrated: set[tuple[str, str]] = set()
-"""The aliases and names of the databases that are known to have the table."""
+_LOCK_IN_MYSQL = f"""
+    INSERT INTO {TABLE}
+    (id, task_id, backend, `database`, `databases`, body, created_at, due_at, attempts, error)
+    VALUES (%s, '', '', '', '[]', '', NOW(), NOW(), 0, '') ON DUPLICATE KEY UPDATE attempts = 0
+"""
 
 
 class Row(NamedTuple):
+    """A row as it was read. The fields after `table` are its columns."""
+
+    table: Table
     id: int
     task_id: str
+    subject: str | None
     databases: list[str]
+    created_at: datetime
     attempts: int
+    is_due: bool
+    body: bytes = b""
 
-
-COLUMNS = ("id", "task_id", "databases", "attempts")
-
-
-def in_transaction() -> list[str]:
-    """Return the databases in which this thread has a transaction. It connects to none."""
-    connections = db.connections.all(initialized_only=True)
-    connected = [one for one in connections if one.connection is not None]
-    return [one.alias for one in connected if not one.get_autocommit()]
-
-
-def may_have_table(database: str) -> bool:
-    """Whether `migrate` would create the table there."""
-    if db.connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
-        return False
-    return bool(db.router.allow_migrate_model(database, _model()))
-
-
-def is_installed() -> bool:
-    return bool(apps.is_installed(App.name))
-
-
-def _model() -> Any:
-    if not is_installed():
-        raise InvalidTaskBackend(
-            f"a task that is enqueued in a transaction needs the table {TABLE}; "
-            f"add {App.name!r} to INSTALLED_APPS, and run: python manage.py migrate"
-        )
-    return apps.get_model(App.label, "OutboxRow")
+    @property
+    def change(self) -> Change:
+        return changes.decode(bytes(self.body))
 
 
 class Table:
-    """One backend's rows in one database, through the calling thread's connection."""
+    """One backend's rows in one migrated database, through the calling thread's connection."""
 
-    def __init__(self, backend: str, database: str) -> None:
+    def __init__(self, backend: str, namespace: str, database: str) -> None:
+        from .models import model_of  # Django makes a backend before it has loaded the apps.
+
         self.database = database
         self._connection = db.connections[database]
-        self._backend = backend
-        self._rows = _model().objects.using(database).filter(backend=backend, database=database)
+        self._alias = backend
+        self._backend = f"{backend}@{namespace}"
+        self._name = table_name(database) or TABLE
+        self._model = model_of(self._name)
+        self._rows = self._model.objects.using(database).filter(database=database)
 
-    def exists(self) -> bool:
-        """Ask the catalog, because a query that fails would abort the caller's transaction."""
-        name = self.database, str(self._connection.settings_dict["NAME"])
-        if name not in _migrated and TABLE in self._connection.introspection.table_names():
-            _migrated.add(name)
-        return name in _migrated
-
-    def require(self) -> None:
-        if not self.exists():
-            raise InvalidTaskBackend(
-                f"the database {self.database!r} lacks the table {TABLE}, which holds the tasks "
-                f"of its transactions; run: python manage.py migrate {App.label} "
-                f"--database={self.database}"
-            )
-
-    def insert(self, task_id: str, body: bytes, databases: list[str], wait_s: float) -> None:
-        row = _model()(
+    def insert(self, task_id: str, change: Change, databases: list[str], wait_s: float) -> None:
+        subject = changes.subject_of(change)
+        if self._connection.vendor == "mysql" and changes.is_contended(change):
+            lock_id = -1 - int(ids.digest(f"{self._backend}\0{subject}", 15), 16)
+            self._execute(_LOCK_IN_MYSQL, lock_id)
+            self._execute(f"DELETE FROM {TABLE} WHERE id = %s", lock_id)  # Its lock stays.
+        row = self._model(
             task_id=task_id,
+            subject=subject,
             backend=self._backend,
             database=self.database,
             databases=databases,
-            body=body,
+            body=changes.encode(change),
             created_at=Now(),
             due_at=Now() + timedelta(seconds=wait_s),
         )
         self._rows.bulk_create([row])
 
-    def has(self, task_id: str) -> bool:
-        return bool(self._rows.filter(task_id=task_id).exists())
-
-    def read(self, task_id: str) -> tuple[bytes, list[str]] | None:
-        """Return a task's body and its databases."""
-        for body, databases in self._rows.filter(task_id=task_id).values_list("body", "databases"):
-            return bytes(body), databases
-        return None
-
-    def ids_ending_with(self, ending: str) -> list[str]:
-        return list(self._rows.filter(task_id__endswith=ending).values_list("task_id", flat=True))
-
-    def update(self, task_id: str, body: bytes) -> None:
-        self._rows.filter(task_id=task_id).update(body=body)
-
-    def delete(self, task_id: str) -> None:
-        column = self._connection.ops.quote_name("database")
-        with self._connection.cursor() as cursor:
-            statement = f"DELETE FROM {TABLE} WHERE task_id = %s AND {column} = %s"
-            cursor.execute(statement, [task_id, self.database])
+    def read(self, subject: str) -> list[Row]:
+        """Return a subject's rows, from the first."""
+        own = Q(backend=self._backend, subject=subject)
+        rows = self._rows.filter(own | earlier_rows(self._alias, subject))
+        return [Row(self, *values) for values in _values(rows, Row._fields[1:])]
 
     def scan(self, *, only_due: bool) -> Iterator[Row]:
-        """Yield the rows from the oldest. With none, that takes one query."""
-        rows = self._rows.filter(due_at__lte=Now()) if only_due else self._rows
+        """Yield all rows from the first, without their bodies. With none, that takes one query."""
+        rows = self._rows.filter(Q(backend=self._backend) | earlier_rows(self._alias))
+        rows = rows.filter(due_at__lte=Now()) if only_due else rows
         last = 0
-        while page := rows.filter(id__gt=last).order_by("id").values_list(*COLUMNS)[:PAGE_ROWS]:
+        while page := _values(rows.filter(id__gt=last), Row._fields[1:-1])[:PAGE_ROWS]:
             for values in page:
-                yield Row(*values)
+                yield Row(self, *values)
                 last = values[0]
 
+    def id_of(self, task_id: str) -> int | None:
+        found: int | None = self._rows.filter(task_id=task_id).values_list("id", flat=True).first()
+        return found
+
     def take(self, row: Row, wait_s: float) -> bool:
-        """Keep other workers from a row for a while. Return False if one of them was first."""
+        """Count a new sender, and keep workers from the row for a while.
+
+        Return False if another sender has taken or deleted it since it was read.
+        """
         unchanged = self._rows.filter(id=row.id, attempts=row.attempts)
         due_at = Now() + timedelta(seconds=wait_s)
         return bool(unchanged.update(attempts=row.attempts + 1, due_at=due_at))
+
+    def has(self, row: Row, **columns: object) -> bool:
+        return bool(self._rows.filter(id=row.id, **columns).exists())
+
+    def is_locked(self, row: Row) -> bool:
+        """Whether `take` would wait for a sender's transaction."""
+        if not self._connection.features.has_select_for_update_skip_locked:
+            return False
+        with db.transaction.atomic(self.database):
+            return not self._rows.select_for_update(skip_locked=True).filter(id=row.id).exists()
+
+    def delete(self, row_id: int, attempts: int | None = None) -> bool:
+        """Return False if the row has gone, or has another count of `attempts`."""
+        statement = f"DELETE FROM {self._name} WHERE id = %s AND attempts = COALESCE(%s, attempts)"
+        return bool(self._execute(statement, row_id, attempts))
 
     def note_error(self, row: Row, text: str) -> None:
         self._rows.filter(id=row.id).update(error=text)
 
     def has_outlived_transactions(self, row: Row) -> bool:
-        return bool(self._rows.filter(id=row.id, created_at__lt=Now() - TRANSACTION_MAX).exists())
+        return self.has(row, created_at__lt=Now() - TRANSACTION_MAX)
 
-    def use_autocommit(self) -> None:
-        """Override the setting `AUTOCOMMIT`, because nobody would commit a worker's changes."""
-        if not self._connection.settings_dict["AUTOCOMMIT"]:
-            with contextlib.suppress(db.transaction.TransactionManagementError):
-                self._connection.set_autocommit(True)
+    def is_in_strict_transaction(self) -> bool:
+        """Whether a read would be outdated, or conflict with other transactions' inserts."""
+        connection = self._connection
+        if not connection.in_atomic_block:
+            return False
+        if connection.vendor == "postgresql":
+            with connection.cursor() as cursor:
+                cursor.execute("SHOW transaction_isolation")
+                level = cursor.fetchone()[0]
+        else:
+            level = connection.settings_dict["OPTIONS"].get("isolation_level", "read committed")
+        return connection.vendor != "sqlite" and not str(level).lower().startswith("read ")
+
+    def _execute(self, statement: str, *values: object) -> int:
+        with self._connection.cursor() as cursor:
+            cursor.execute(statement, values)
+            return int(cursor.rowcount)
+
+
+def _values(rows: Any, columns: tuple[str, ...]) -> Any:
+    return rows.annotate(is_due=Q(due_at__lte=Now())).order_by("id").values_list(*columns)

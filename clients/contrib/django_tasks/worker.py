@@ -17,20 +17,19 @@ from ...queues.jitter import with_jitter
 from ...queues.message import Message
 from ...queues.time_limit import CLEANUP_S, TimeLimit
 from .._shared.workers.jobs import DELAY_MAX_S, Job, Source, describe
-from .._shared.workers.waiting import ROOM_WAIT_S, WORKER, Patience, logger
+from .._shared.workers.waiting import WORKER, logger
 from .api import normalize_json
 from .backend import CoterieBackend
 from .deaths import WorkerLost
 from .event_loop import SharedLoop
-from .records import Record
+from .migration.claims import Claims
+from .migration.tasks import extended_due_at, is_earlier
+from .records import Record, time_text
 from .schedules import as_run
 from .snooze import Snooze
 from .task_thread import TaskThread
 
 RETRY_DELAY_MAX_S = 3_600
-START_WAIT_S = 5.0
-"""How long a task waits for room for its record, first in the worker and then in its queue."""
-DAY_S = 86_400
 
 
 class Worker:
@@ -50,7 +49,7 @@ class Worker:
         self._in_transaction = in_transaction
         self._exceeded: list[TimeLimit] = []
         self._mutex = threading.Lock()
-        self._loop = SharedLoop()
+        self.loop = SharedLoop()
 
     def overdue_threads(self) -> int:
         """How many threads run on beyond their time limit. Only an exit ends them."""
@@ -59,7 +58,7 @@ class Worker:
             return len(self._exceeded)
 
     def close(self) -> None:
-        futures.wait([self._loop.close()], CLEANUP_S)
+        futures.wait([self.loop.close()], CLEANUP_S)
 
     def handle(self, source: Source, message: Message) -> None:
         job = Job(message, source)
@@ -67,21 +66,30 @@ class Worker:
         try:
             record = Record.decode(job.body)
             as_run(record, message)
-            delay_s = _remaining_delay_s(record, message)
+            extended = extended_due_at(record, message)
         except Exception as error:
             job.pass_on(f"DecodeError: {describe(error)}")
             return
         if not record.is_for(self.backend.alias):
             job.pass_on(f"OtherBackend: the task needs a worker with --backend {record.backend}")
             return
-        if self.backend.is_duplicate(record):
+        if WORKER.call(partial(self._is_void, job, record)):
             job.ack()
-        elif delay_s:
-            job.release(delay_s)
+        elif extended and extended > time.time():
+            job.release(min(extended - time.time(), DELAY_MAX_S))
         elif not job.may_start():
             job.release()
         else:
+            if message.due_at != message.enqueued_at and not (extended or record.worker_ids):
+                record.run_after = time_text(message.due_at)  # It may have been rescheduled.
+            if job.is_redriven:
+                record.uncounted_errors = len(record.errors)
             self._start(job, record)
+
+    def _is_void(self, job: Job, record: Record) -> bool:
+        if self.backend.store.is_void(job.message.id, record):
+            return True
+        return Claims(self.backend.site).is_void(job.body, claim=True)
 
     def _start(self, job: Job, record: Record) -> None:
         """Run the task, unless this worker cannot or may not."""
@@ -92,17 +100,17 @@ class Worker:
                 record.add_error(error)
                 record.is_rejected = True
                 with contextlib.suppress(Full, TooLarge):
-                    self._store_end(record, "FAILED", room_s=0)
+                    self._store_end(record, "FAILED")
             return
         if not self._count_start():
             job.release()
             return
         limit_s = self._option(task, "time_limit")
         thread = TaskThread(
-            type(self.backend), self._loop, limit_s, in_transaction=self._in_transaction
+            type(self.backend), self.loop, limit_s, in_transaction=self._in_transaction
         )
         with contextlib.closing(thread):
-            if lost := _lost(job, record):
+            if lost := _lost(job):
                 self._fail_unstarted(job, record, lost, thread)
             elif started := self._store_start(job, record):
                 self._attempt(job, started, thread, retries=self._option(task, "retries"))
@@ -130,7 +138,7 @@ class Worker:
             value = thread.call(record.to_result(self.backend.alias))
             may_retry = False  # Its work is done, whatever becomes of its value.
             record.value = normalize_json(value)
-            self._store_end(record, "SUCCESSFUL", ROOM_WAIT_S)
+            self._store_end(record, "SUCCESSFUL")
         except Snooze as snooze:
             self._snooze(job, record, snooze.seconds)
         except BaseException as error:
@@ -163,7 +171,7 @@ class Worker:
     def _fail(self, job: Job, record: Record, error: BaseException, thread: TaskThread) -> None:
         logger.error("Task %s (%s) has failed", record.id, record.path, exc_info=error)
         with contextlib.suppress(CoterieError):  # The dead letter then tells its readers.
-            self._store_end(record, "FAILED", room_s=0)
+            self._store_end(record, "FAILED")
         try:
             job.reject(describe(error))
             with contextlib.suppress(CoterieError):
@@ -189,12 +197,9 @@ class Worker:
 
     def _store_start(self, job: Job, record: Record) -> Record | None:
         """Return the record of a new attempt, or settle the job and return None."""
-        start = partial(self.backend.store.start, record.id, partial(self._started, job, record))
-        try:
-            started = Patience(True, START_WAIT_S).call(start)
-        except Full:
-            job.release(START_WAIT_S)
-            return None
+        is_fresh = job.message.deliveries == 1 and not (record.worker_ids or is_earlier(job.body))
+        start = partial(self.backend.store.start, record.id, is_fresh=is_fresh)
+        started = WORKER.call(partial(start, partial(self._started, job, record)))
         if started is None:
             job.ack()
         elif not job.may_start():  # The write may have waited out an outage.
@@ -209,7 +214,6 @@ class Worker:
             record.take_history(stored)
         record.status = "RUNNING"
         record.message_id, record.token = message.id, message.token
-        record.deliveries = message.deliveries
         record.times["last_attempted_at"] = timezone.now().isoformat()
         record.times.setdefault("started_at", record.times["last_attempted_at"])
         record.worker_ids = [*record.worker_ids, self.backend.site.client.name]
@@ -220,29 +224,15 @@ class Worker:
         with contextlib.suppress(Full, TooLarge):
             WORKER.call(partial(self.backend.store.write, record, delay_s))
 
-    def _store_end(self, record: Record, status: str, room_s: float) -> None:
+    def _store_end(self, record: Record, status: str) -> None:
         record.status = status
         record.times["finished_at"] = timezone.now().isoformat()
-        write = partial(self.backend.store.write, record)
-        try:
-            WORKER.call(write)
-        except Full:
-            record.drop_tracebacks()
-            Patience(True, room_s).call(write)
+        WORKER.call(partial(self.backend.store.write, record))
 
 
-def _remaining_delay_s(record: Record, message: Message) -> float:
-    """What is left of a wait that is too long for one delay. Any other task that comes before its
-    `run_after` was rescheduled."""
-    has_waited = time.time() - message.enqueued_at > DELAY_MAX_S - DAY_S
-    delay_s = min(record.seconds_until_due(), DELAY_MAX_S)
-    return delay_s if record.is_beyond_longest_delay and has_waited else 0
-
-
-def _lost(job: Job, record: Record) -> WorkerLost | None:
+def _lost(job: Job) -> WorkerLost | None:
     """Use the last delivery to report a task that has ended its workers, as one more would not."""
     earlier = job.message.deliveries - 1
-    is_retry = (record.message_id, record.deliveries) == (job.message.id, earlier)
-    if job.is_last and earlier and not is_retry:
+    if job.is_last and earlier:
         return WorkerLost(f"it was not finished in {earlier} deliveries")
     return None

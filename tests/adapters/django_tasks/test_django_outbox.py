@@ -1,93 +1,11 @@
-"""The outbox and the schedules of `django.tasks`. Each test is a program with its own settings.
-
-The programs read the queue in place of a worker, so they see each message that was sent.
-"""
-
-import subprocess
-import sys
-import textwrap
-import uuid
+"""The outbox and the schedules of `django.tasks`."""
 
 import pytest
 
 from support.clusters import new_cluster
-from support.processes import clean_environment
+from support.django_programs import BOTH, runner
 
 pytestmark = pytest.mark.slow
-
-SITE = """
-import asyncio, contextlib, json, logging, os, sys, time
-from datetime import timedelta
-from unittest import mock
-
-import coterie, django, pytest
-from django.conf import settings
-
-APP = "coterie.clients.contrib.django_tasks"
-NAMESPACE = os.environ["NAMESPACE"]
-SQLITE = {"ENGINE": "django.db.backends.sqlite3"}
-BACKEND = {"BACKEND": f"{APP}.CoterieBackend", "QUEUES": []}
-BACKEND["OPTIONS"] = {"URL": f"coterie:///{NAMESPACE}", "RESULT_TTL": int(os.environ["TTL"])}
-settings.configure(
-    SECRET_KEY="test",
-    INSTALLED_APPS=[APP],
-    DATABASES={alias: {**SQLITE, "NAME": alias} for alias in ("default", "other")},
-    TASKS={"default": BACKEND, "second": BACKEND},
-)
-django.setup()
-
-from django import test
-from django.core.management import call_command
-from django.db import connection, connections, transaction
-from django.db.transaction import atomic
-from django.utils import timezone
-
-from coterie.clients.contrib.django_tasks import api
-from coterie.clients.contrib.django_tasks.models import OutboxRow
-from coterie.clients.contrib.django_tasks.records import Record
-from coterie.clients.contrib.django_tasks.table import Table
-
-backend = api.task_backends["default"]
-client = coterie.Client()
-queue = client.queue(f"{NAMESPACE}.default")
-
-runs = []
-
-@api.tasks.task
-def note(label):
-    runs.append(label)
-
-def migrate():
-    for database in connections:
-        call_command("migrate", database=database, verbosity=0)
-
-def records():
-    return [Record.decode(one.body) for one in queue.peek(100)]
-
-def sent():
-    return [record.args[0] for record in records()]
-
-def rows(database="default"):
-    return OutboxRow.objects.using(database)
-
-def age(**interval):
-    then = timezone.now() - timedelta(**interval)
-    for database in connections:
-        rows(database).update(created_at=then, due_at=then)
-
-@contextlib.contextmanager
-def rolled_back(using="default"):
-    with contextlib.suppress(ZeroDivisionError), atomic(using):
-        yield
-        1 / 0
-
-def without_callbacks():
-    return mock.patch.object(transaction, "on_commit")
-
-def has_no_result(result):
-    with pytest.raises(api.TaskResultDoesNotExist):
-        result.refresh()
-"""
 
 
 @pytest.fixture(scope="module")
@@ -99,20 +17,7 @@ def node():
 
 @pytest.fixture
 def run(node, tmp_path):
-    namespace = uuid.uuid4().hex
-
-    def run(program, result_ttl_s=60, exit_code=0):
-        (tmp_path / "program.py").write_text(SITE + textwrap.dedent(program))
-        own = {"NAMESPACE": namespace, "TTL": str(result_ttl_s)}
-        env = clean_environment(COTERIE_ENDPOINTS=node.endpoints[0], **own)
-        command = [sys.executable, "program.py"]
-        done = subprocess.run(
-            command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=50
-        )
-        assert done.returncode == exit_code, done.stderr
-        return done.stderr
-
-    return run
+    return runner(node, tmp_path)
 
 
 def test_only_what_commits_is_sent(run):
@@ -123,7 +28,7 @@ def test_only_what_commits_is_sent(run):
             kept = note.enqueue("kept")
             with rolled_back():
                 inner = note.enqueue("inner")
-                inner.refresh()
+                assert note.get_result(inner.id) == inner
             has_no_result(inner)
             savepoint = transaction.savepoint()
             by_hand = note.enqueue("by hand")
@@ -149,7 +54,7 @@ def test_outside_a_transaction_no_database_is_used(run):
         asyncio.run(note.aenqueue("async"))
         with pytest.raises(api.TaskResultDoesNotExist):
             note.get_result("0" * 32)
-        assert sent() == ["sync", "async"] and not os.path.exists("default")
+        assert sent() == ["sync", "async"] and connection.connection is None
     """)
 
 
@@ -215,25 +120,25 @@ def test_an_outage_costs_a_commit_one_timeout_and_no_task(run):
 
 
 @pytest.mark.parametrize("result_ttl_s", [60, 0])
-def test_a_row_that_is_sent_twice_runs_once(run, result_ttl_s):
-    program = """
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_row_that_is_sent_twice_runs_once(run, result_ttl_s, has_run):
+    program = f"""
         migrate()
         put = coterie.Queue.put
-        def after_the_window_and_a_prefetch(self, body, dedup_id, key, **options):
+        def after_the_window(self, body, dedup_id, **options):
             return put(self, body, **options)
 
-        with mock.patch.object(Table, "delete"):
-            with atomic():
-                note.enqueue("once")
-            backend.send_leftovers(everything=True)
-            assert sent() == ["once"]
-            with mock.patch.object(coterie.Queue, "put", after_the_window_and_a_prefetch):
+        outage = mock.patch.object(Table, "delete", side_effect=django.db.OperationalError)
+        with mock.patch.object(coterie.Queue, "put", after_the_window):
+            with outage:
+                with atomic():
+                    note.enqueue("once")
                 backend.send_leftovers(everything=True)
-                first, second = records()
-                assert [backend.is_duplicate(one) for one in (second, first, second)] == [0, 1, 0]
-                backend.send_leftovers(everything=True)
-        assert len(sent()) == 2
-        call_command("coterie_worker", "--batch")
+                assert sent() == ["once"]
+                if {has_run}:
+                    call_command("coterie_worker", "--batch")
+            assert rows()
+            call_command("coterie_worker", "--batch")
         assert runs == ["once"] and not sent() and not rows()
     """
     run(program, result_ttl_s)
@@ -244,15 +149,16 @@ def test_a_second_sender_keeps_the_result_and_only_one_takes_a_row(run):
         migrate()
         with without_callbacks(), atomic():
             result = note.enqueue("done")
-        table = Table("default", "default")
+        table = Table("default", NAMESPACE, "default")
         (row,) = table.scan(only_due=False)
         assert [table.take(row, 60), table.take(row, 60)] == [True, False]
         assert not list(table.scan(only_due=True))
-        record = Record.decode(table.read(result.id)[0])
+        record = table.read(row.subject)[0].change
         record.status = "SUCCESSFUL"
-        client.cache(f"{NAMESPACE}.tasks.results").set(coterie.key(result.id), record.encode())
-        backend.send_leftovers(everything=True)
-        assert note.get_result(result.id).status == "SUCCESSFUL"
+        backend.store.write(record)
+        assert not result.cancel()
+        call_command("coterie_worker", "--batch")
+        assert note.get_result(result.id).status == "SUCCESSFUL" and not runs
     """)
 
 
@@ -269,11 +175,12 @@ def test_a_refused_row_stays_with_its_cause_and_blocks_no_other(run):
                 note.enqueue(number)
         rows().filter(task_id=damaged.id).update(body=b"?")
         age(days=30)
+        soon = timezone.now() + timedelta(seconds=4)
         assert backend.send_leftovers() == 101
         errors = [row.error.partition(":")[0] for row in rows().order_by("id")]
         assert errors == ["Full", "JSONDecodeError"]
+        assert all(row.due_at > soon for row in rows())
         full.purge()
-        assert backend.send_leftovers() == 0
         age(seconds=1)
         assert backend.send_leftovers() == 1 and full.qsize() == 1
     """)
@@ -294,7 +201,7 @@ def test_a_task_that_can_never_be_sent_is_refused_at_once_and_leaves_nothing(run
 
 
 def test_with_several_databases_all_must_commit(run):
-    run("""
+    program = """
         migrate()
         for callbacks in (contextlib.nullcontext, without_callbacks):
             with callbacks():
@@ -315,25 +222,117 @@ def test_with_several_databases_all_must_commit(run):
         assert len(sent()) == 5 and rows().count() == rows("other").count() == 4
         age(days=2)
         assert backend.send_leftovers() == 0 and not rows() and not rows("other")
+    """
+    run(program, settings=BOTH)
+
+
+ROUTER = """
+    class Router:
+        def allow_migrate(self, database, app_label, **hints):
+            return database == "default"
+
+    SITE["DATABASE_ROUTERS"] = [Router()]
+"""
+
+
+@pytest.mark.parametrize(("listed", "check"), [("", "W002"), (BOTH, "W003")])
+def test_a_transaction_that_can_take_no_row_is_refused_and_the_named_step_helps(run, listed, check):
+    program = """
+        migrate()
+        task, keyed = note.enqueue("earlier"), note.using(key="k")
+        calls = note.enqueue, task.cancel, keyed.cancel, lambda: task.reschedule(in_days(1))
+        for outer in (contextlib.nullcontext, atomic):
+            for call in calls:
+                with outer(), atomic("other"):
+                    with pytest.raises(api.InvalidTaskBackend, match="allow_migrate.*--fake"):
+                        call()
+        assert sent() == ["earlier"] and not rows()
+        call_command("check")
+    """
+    assert f"coterie_tasks.{check}" in run(program, settings=f"{ROUTER}    {listed}")
+    program = """
+        call_command("migrate", "coterie_tasks", "zero", "--fake", "--database=other")
+        migrate()
+        with without_callbacks(), atomic("other"):
+            note.enqueue("routed")
+        assert backend.send_leftovers(everything=True) == 1 and sent() == ["earlier", "routed"]
+    """
+    run(program, settings=BOTH)
+
+
+def test_a_database_that_is_not_listed_is_used_only_while_it_has_a_transaction(run):
+    run("""
+        migrate()
+        with atomic("other"), pytest.raises(api.InvalidTaskBackend, match="option DATABASES"):
+            note.enqueue("alone")
+        with atomic(), rolled_back("other"):
+            note.enqueue("rolled back")
+        with atomic(), atomic("other"):
+            note.enqueue("both")
+        assert backend.send_leftovers(everything=True) == 0 and sent() == ["both"]
+        rows().delete()
+        with mock.patch.object(connections["other"], "cursor", side_effect=AssertionError):
+            with atomic():
+                result, _ = note.enqueue("by id"), note.using(key="k").enqueue("by key")
+            assert result.reschedule(in_days(1)) and result.cancel()
+            assert note.using(key="k").cancel()
+            has_no_result(result)
+            call_command("coterie_worker", "--batch")
+        assert runs == ["both"]
     """)
 
 
-def test_a_database_that_a_router_excludes_is_only_waited_for(run):
-    run("""
-        class Router:
-            def allow_migrate(self, database, app_label, **hints):
-                return database == "default"
+def test_an_ignored_database_and_a_replica_get_no_row(run):
+    settings = """
+        OPTIONS["IGNORED_DATABASES"] = ["other"]
+        DATABASES["replica"] = {**DATABASES["default"], "TEST": {"MIRROR": "default"}}
+    """
+    program = """
+        call_command("migrate")
+        with rolled_back("other"):
+            note.enqueue("at once")
+        with rolled_back("replica"), atomic():
+            note.enqueue("with default")
+        assert sent() == ["at once", "with default"] and not rows()
+        assert {one.id for one in backend.check()} <= {"coterie_tasks.W004"}
+    """
+    run(program, settings=settings)
 
-        with test.override_settings(DATABASE_ROUTERS=[Router()]):
-            migrate()
-            with rolled_back("other"):
-                note.enqueue("rolled back")
-            with atomic("other"):
-                note.enqueue("alone").refresh()
-                with atomic():
-                    note.enqueue("beside")
-                assert sent() == [] and rows().count() == 1
-            assert sent() == ["alone", "beside"] and backend.send_leftovers() == 0
+
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
+def test_a_system_check_asks_sqlite_for_immediate_transactions(run, mode):
+    settings = f"""
+        own = {{**SQLITE, "NAME": "db", "OPTIONS": {{"transaction_mode": {mode!r}}}}}
+        SITE["DATABASES"] = {{"default": own}}
+    """
+    assert ("IMMEDIATE" in run('call_command("check")', settings=settings)) == (mode is None)
+
+
+def test_sites_on_one_database_send_only_their_own_rows(run):
+    dies = """
+        migrate()
+        with without_callbacks(), atomic():
+            note.using(key="k").enqueue("own")
+    """
+    run(dies)
+    other_site = """
+        assert not note.using(key="k").cancel() and backend.send_leftovers(everything=True) == 0
+    """
+    run(other_site, settings='OPTIONS["URL"] += ".fr"')
+    run('assert backend.send_leftovers(everything=True) == 1 and sent() == ["own"]')
+
+
+def test_waiting_for_a_task_of_ones_own_transaction_raises(run):
+    run("""
+        migrate()
+        before = note.enqueue("before")
+        with atomic():
+            transaction.on_commit(lambda: result.refresh())
+            result = note.enqueue("own")
+            with pytest.raises(transaction.TransactionManagementError, match="after the commit"):
+                result.refresh()
+            before.refresh()
+        result.refresh()
     """)
 
 
@@ -344,7 +343,7 @@ def test_a_worker_sends_the_tasks_of_a_manual_commit(run):
         connection.settings_dict["AUTOCOMMIT"] = False
         for label, end in [("no", transaction.rollback), ("yes", transaction.commit)]:
             connection.cursor().execute("BEGIN")
-            note.enqueue(label).refresh()
+            note.get_result(note.enqueue(label).id)
             end()
         assert sent() == []
         assert backend.send_leftovers(everything=True) == 1 and sent() == ["yes"]
@@ -369,7 +368,7 @@ def test_a_missing_migration_is_named_and_the_transaction_goes_on(run):
                     note.enqueue("no app")
         assert sent() == ["late"]
     """)
-    assert log.count("--database=other") == 1
+    assert log.count("--database=default") == 1
 
 
 def test_a_receiver_of_all_models_does_not_see_the_rows(run):
@@ -392,12 +391,13 @@ def test_a_test_case_sends_only_what_it_asks_for(run):
         class Shop(test.TestCase):
             def test_it(self):
                 with mock.patch.object(coterie.Cache, "get", side_effect=AssertionError):
-                    note.enqueue("kept back").refresh()
+                    note.get_result(note.enqueue("kept back").id)
+                    assert note.enqueue("cancelled").cancel()
                 with self.captureOnCommitCallbacks(execute=True):
                     result = note.enqueue("captured")
                 result.refresh()
                 assert sent() == ["captured"]
-                assert backend.send_leftovers(everything=True) == 1
+                assert backend.send_leftovers(everything=True) == 3
                 note.enqueue("never")
 
         assert unittest.main(exit=False).result.wasSuccessful()
@@ -421,7 +421,7 @@ def test_a_task_is_cancelled_and_moved_before_its_commit(run):
     run("""
         migrate()
         tomorrow = timezone.now() + timedelta(days=1)
-        with mock.patch.object(coterie.Cache, "get", side_effect=AssertionError), atomic():
+        with atomic(), mock.patch.object(coterie.Cache, "get", side_effect=AssertionError):
             cancelled, restored, moved = map(note.enqueue, ["cancelled", "restored", "moved"])
             assert cancelled.cancel() and moved.reschedule(tomorrow)
             with rolled_back():
@@ -441,7 +441,8 @@ def test_an_unsent_task_is_cancelled_and_moved_even_while_a_worker_sends_it(run)
 
         def while_sending(label, edit):
             def edit_then_put(*args, **options):
-                assert edit(result)
+                with mock.patch.object(coterie.Queue, "put", put):
+                    assert edit(result)
                 return put(*args, **options)
 
             with without_callbacks(), atomic():
@@ -493,12 +494,13 @@ def test_a_task_that_was_cancelled_while_it_was_sent_does_not_hold_its_key(run, 
 
         def cancel_then_put(*args, **options):
             assert keyed.cancel()
-            return put(*args, **options)
+            message_id = put(*args, **options)
+            with mock.patch.object(coterie.Queue, "put", put), {context}():
+                keyed.enqueue("next")
+            return message_id
 
         with mock.patch.object(coterie.Queue, "put", cancel_then_put), atomic():
             keyed.enqueue("cancelled")
-        with {context}():
-            keyed.enqueue("next")
         call_command("coterie_worker", "--batch")
         assert runs == ["next"]
     """)
@@ -518,6 +520,166 @@ def test_keys_hold_across_transactions_and_a_late_row_replaces_no_newer_task(run
         assert runs == ["first", "newest"] and not rows()
         assert note.get_result(second.id) == note.get_result(kept.id)
         has_no_result(outdated)
+    """)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_take_effect_in_the_order_of_their_commits(run, seed):
+    """Each block commits, rolls back, loses its sender, or is no transaction."""
+    run(f"""
+        migrate()
+        choose, model, keys, results = random.Random({seed}).choice, {{}}, {{}}, {{}}
+
+        def change(model, label):
+            key, days = choose(["a", "b"]), choose(range(1, 300))
+            holders = [one for one in model if keys[one] == key]
+            kind = choose(["plain", "keep", "replace", "cancel key", "cancel", "move"])
+            if kind in ("cancel", "move"):
+                if target := choose([None, *list(results)[-4:]]):
+                    result, waits = results[target], target in model
+                    if kind == "cancel":
+                        assert result.cancel() == waits
+                        model.pop(target, None)
+                    else:
+                        assert result.reschedule(in_days(days)) == waits
+                        model.update({{target: days}} if waits else {{}})
+                return
+            if kind in ("replace", "cancel key"):
+                [model.pop(one) for one in holders]
+            if kind == "cancel key":
+                assert note.using(key=key).cancel() == bool(holders)
+                return
+            keys[label] = None if kind == "plain" else key
+            task = note.using(key=keys[label], if_exists="replace" if kind == "replace" else "keep")
+            result = task.using(run_after=in_days(days)).enqueue(label)
+            if not (kind == "keep" and holders):
+                model[label], results[label] = days, result
+
+        for number in range(120):
+            end = choose(["commit", "rollback", "crash", "crash", "none"])
+            with contextlib.ExitStack() as block:
+                if end == "crash":
+                    block.enter_context(without_callbacks())
+                if end != "none":
+                    block.enter_context(rolled_back() if end == "rollback" else atomic())
+                seen = dict(model) if end == "rollback" else model
+                for step in range(choose([1, 2, 3])):
+                    change(seen, f"{{number}}.{{step}}")
+            if number % 6 == 5:
+                backend.send_leftovers(everything=True)
+                assert waiting() == model and not rows(), (number, waiting(), model)
+    """)
+
+
+@pytest.mark.parametrize("first", ["keep", "replace", "cancel"])
+def test_a_sender_that_resumes_after_any_pause_undoes_no_later_change(run, first):
+    """It pauses before each of its calls in turn, for longer than a `dedup_id` lasts."""
+    run(f"""
+        import itertools
+        migrate()
+        real = {{name: getattr(coterie.Queue, name) for name in ("put", "find", "cancel")}}
+
+        def change(kind, label):
+            if kind == "cancel":
+                return note.using(key=key).cancel()
+            note.using(key=key, if_exists=kind).enqueue(label)
+
+        def call(name, *args, dedup_id=None, **options):
+            if next(calls) == 0:
+                backend.send_leftovers(everything=True) if is_helped else None
+                [change(kind, "later") for kind in later]
+            return real[name](*args, **options)
+
+        for name in real:
+            setattr(coterie.Queue, name, lambda *args, n=name, **given: call(n, *args, **given))
+        cases = itertools.product([["replace"], ["cancel"], ["cancel", "keep"], []], [False, True])
+        for (later, is_helped), step in itertools.product(cases, range(6)):
+            key, calls = str((later, is_helped, step)), itertools.count(1)
+            note.using(key=key).enqueue("older")
+            if {first!r} == "keep":
+                queue.purge()
+            with atomic():
+                change({first!r}, "paused")
+                calls = itertools.count(-step)
+            if next(calls) > 0:
+                own = [] if {first!r} == "cancel" else ["paused"]
+                assert sent() == (["later"] * (later != ["cancel"]) if later else own), key
+            assert not rows()
+            queue.purge()
+    """)
+
+
+def test_a_late_senders_message_does_not_run_before_it_is_taken_back(run):
+    program = """
+        migrate()
+        put = coterie.Queue.put
+
+        def pause_then_put(*args, dedup_id, **options):
+            with mock.patch.object(coterie.Queue, "put", put):
+                call_command("coterie_worker", "--batch")
+                message_id = put(*args, **options)
+                call_command("coterie_worker", "--batch")
+            return message_id
+
+        with mock.patch.object(coterie.Queue, "put", pause_then_put), atomic():
+            note.enqueue("once")
+        assert runs == ["once"] and queue.stats()["put"] == 2
+    """
+    run(program, result_ttl_s=0)
+
+
+@pytest.mark.parametrize("change", ["result.cancel()", "keyed.enqueue('new')"])
+def test_a_commit_reaches_a_task_that_a_worker_has_prefetched_meanwhile(run, change):
+    run(f"""
+        migrate()
+        keyed = note.using(key="k", if_exists="replace")
+        result = keyed.enqueue("old")
+        with atomic():
+            assert {change}
+            prefetched = queue.get(timeout=30)
+        prefetched.release()
+        assert "old" not in sent()
+    """)
+
+
+def test_a_replacing_row_leaves_only_itself_at_each_step(run):
+    run("""
+        migrate()
+        keyed, put = note.using(key="k", if_exists="replace"), coterie.Queue.put
+        keyed.enqueue("old")
+
+        def put_after_another(self, body, **options):
+            assert sent() == []
+            put(self, body.replace(b"new", b"between"), key=options["key"])
+            return put(self, body, **options)
+
+        with mock.patch.object(coterie.Queue, "put", put_after_another), atomic():
+            keyed.enqueue("new")
+        assert sent() == ["new"] and not rows()
+    """)
+
+
+def test_a_refused_task_can_be_cancelled_and_holds_up_its_key_no_longer(run):
+    run("""
+        migrate()
+        queue.configure(max_length=1)
+        queue.put(b"other")
+        with atomic():
+            refused = note.using(key="k").enqueue("refused")
+        assert rows() and refused.cancel() and not rows()
+    """)
+
+
+def test_a_transaction_sees_its_own_changes_and_nobody_else_does(run):
+    run("""
+        migrate()
+        cancelled, moved, later = note.enqueue("cancelled"), note.enqueue("moved"), in_days(3)
+        with atomic():
+            assert cancelled.cancel() and not cancelled.cancel() and moved.reschedule(later)
+            has_no_result(cancelled)
+            assert note.get_result(moved.id).task.run_after == later
+            assert elsewhere(lambda: note.get_result(cancelled.id)).result() == cancelled
+        assert waiting() == {"moved": 3} and not sent()
     """)
 
 

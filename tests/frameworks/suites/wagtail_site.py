@@ -7,11 +7,9 @@ each page by its new title only, as it does on django-tasks-db without faults.
 
 import argparse
 import contextlib
-import glob
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -22,6 +20,8 @@ from pathlib import Path
 import psycopg
 
 import coterie
+
+from support.database_servers import postgresql
 
 HERE = Path(__file__).resolve().parent
 RUNS = ("coterie", "coterie-atomic", "database", "database-atomic")
@@ -55,29 +55,6 @@ def closed_port():
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield bound.getsockname()[1]
-
-
-@contextlib.contextmanager
-def postgres():
-    """Yield the port of a new server."""
-    programs = max(glob.glob("/usr/lib/postgresql/*/bin"))
-    user = "postgres" if os.geteuid() == 0 else None
-    with closed_port() as port:
-        pass
-    with tempfile.TemporaryDirectory() as data:
-
-        def run(program, *arguments):
-            command = [f"{programs}/{program}", "-D", data, *arguments]
-            subprocess.run(command, user=user, cwd=data, check=True, stdout=subprocess.DEVNULL)
-
-        if user:
-            shutil.chown(data, user)
-        run("initdb", "--no-sync", "-U", "postgres", "-A", "trust")
-        run("pg_ctl", "-o", f"-h 127.0.0.1 -p {port} -k {data} -F", "-l", f"{data}/log", "start")
-        try:
-            yield port
-        finally:
-            run("pg_ctl", "-m", "immediate", "stop")
 
 
 def until(condition):
@@ -176,7 +153,8 @@ def main():
     expected |= {f"new{number}x": [f"page-{number}"] for number in range(options.pages)}
     guide = (HERE.parents[2] / "docs/django-tasks.md").read_text()
     failures = 0
-    with tempfile.TemporaryDirectory() as name, postgres() as port:
+    with tempfile.TemporaryDirectory() as name, postgresql() as server:
+        port = server["PORT"]
         folder = Path(name)
         subprocess.run([Path(sys.executable).parent / "wagtail", "start", "shop", name], check=True)
         with (folder / "shop/settings/base.py").open("a") as file:

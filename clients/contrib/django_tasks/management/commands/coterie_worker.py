@@ -17,6 +17,7 @@ from django.core.management.base import BaseCommand, CommandError  # type: ignor
 from django.utils.autoreload import run_with_reloader  # type: ignore[import-untyped]
 
 from .....errors import CoterieError
+from ...._shared.hooks import MissingHook
 from ...._shared.workers.waiting import WORKER, in_thread, logger
 from ...api import task_backends
 from ...backend import CoterieBackend
@@ -61,7 +62,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             selection = Selection(found, wanted, excluded, schedules.queue_names)
             with _logging(self.stderr, options["verbosity"]), _waiting_out_outages():
                 self._work(found, selection, schedules, batch, options)
-        except (CoterieError, ValueError) as error:
+        except (CoterieError, MissingHook, ValueError) as error:
             raise CommandError(error) from error
 
     def _work(
@@ -81,6 +82,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         worker = Worker(backend, options["max_tasks"], in_transaction=batch and is_atomic)
         runner = Runner(worker, selection, schedules, threads, announce)
         with contextlib.closing(worker):
+            worker.loop.check_hooks()
             if options["reload"]:
                 _serve_with_reloader(runner)
                 return

@@ -127,20 +127,17 @@ def test_tasks_fail_at_their_time_limit_and_a_worker_without_threads_stops(site_
     assert "beyond their time limit" in site.lines("log")[-1]
 
 
-def test_a_backlog_takes_no_cache_memory_and_waits_for_room_for_its_results(site_on):
+def test_a_backlog_takes_no_cache_memory_and_runs_although_the_caches_are_full(site_on):
     small = {"COTERIE_CACHE_MEMORY_BYTES": "2MiB"}
     with new_cluster(1, env=small) as cluster, cluster.client() as client:
         site = site_on(cluster, processes=1, retries=1)
-        results = client.cache(f"{site.namespace}.tasks.results")
+        results = client.cache(f"{site.namespace}.tasks.results")  # that of earlier releases
         for size in (100_000, 100):
             with pytest.raises(coterie.Full):
                 for number in range(10_000):
                     results.set(f"filler/{size}/{number}", bytes(size))
         sent = site.app.send("count", [(1,)] * 50)
         with site.worker():
-            until(lambda: "Waiting for the cluster" in "".join(site.lines("log")), "the wait")
-            assert len(site.lines("done")) < len(sent)
-            results.delete_prefix("filler/")
             assert site.app.results(sent) == [1] * len(sent)
     assert len(site.lines("done")) == len(sent)
 
@@ -183,6 +180,8 @@ def test_a_tasks_child_process_can_be_terminated(site_on, cluster):
         ({"URL": "redis://cache"}, "begins with redis://"),
         ({"RETRYS": 1}, "unknown option 'RETRYS'"),
         ({"TIME_LIMIT": "5"}, "TIME_LIMIT must be"),
+        ({"DATABASES": "default"}, "DATABASES must be a list"),
+        ({"DATABASES": ["absent"]}, "DATABASES names 'absent'"),
     ],
 )
 def test_a_bad_option_is_named(framework, options, text):

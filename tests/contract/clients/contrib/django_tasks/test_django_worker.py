@@ -173,7 +173,7 @@ def test_a_task_whose_value_is_not_json_runs_once_and_its_failure_is_printed(pro
     assert "(jobs.charge) has failed" in output and "Decimal" in output
 
 
-@pytest.mark.parametrize("max_deliveries", [20, 2], ids=["nacks", "copies"])
+@pytest.mark.parametrize("max_deliveries", [20, 2])
 def test_a_redriven_task_keeps_its_history_and_gets_its_retries_again(project, max_deliveries):
     program = f"""
         queue.configure(max_deliveries={max_deliveries})
@@ -399,7 +399,7 @@ def test_tasks_are_cancelled_and_moved_by_their_ids(project, result_ttl_s):
         work()
         assert runs == ["on", "far"] and queue.stats()["delayed"] == 1
         assert not (ready.cancel() or sooner.cancel() or sooner.reschedule(after(days=1)))
-        assert not backend.cancel("absent") and not list(backend.site.cache("tasks.retries"))
+        assert not backend.cancel("absent")
         if backend.supports_get_result:
             assert after(minutes=59) < latest(postponed).task.run_after < after(minutes=61)
             assert not exists(ready) and len(list(backend.results)) == 2
@@ -407,16 +407,45 @@ def test_tasks_are_cancelled_and_moved_by_their_ids(project, result_ttl_s):
     project.run(program, RETRIES=1, RETRY_DELAY=100, RESULT_TTL=result_ttl_s)
 
 
-def test_a_wait_beyond_the_longest_delay_is_extended(project):
+def test_a_task_shows_the_exact_time_that_it_was_last_given(project):
     project.run("""
-        import time
-        result = note.using(run_after=after(days=400)).enqueue()
-        queue.reschedule(key=result.id, delay=0)
-        with mock.patch("time.time", return_value=time.time() + 366 * 86_400):
+        for first in (after(days=-9), after(hours=1), after(days=4_000)):
+            result = note.using(run_after=first).enqueue()
+            assert latest(result).task.run_after == first
+            for moved in (after(hours=1, seconds=1), after(days=400), after(seconds=-1)):
+                assert result.reschedule(moved) and latest(result).task.run_after == moved
             work()
-        due_at = queue.find(key=result.id).due_at
-        assert runs == [] and abs(due_at - after(days=34).timestamp()) < 60
+            assert (latest(result).status, result.task.run_after) == ("SUCCESSFUL", moved)
+        note.using(run_after=datetime.max.replace(tzinfo=UTC)).enqueue()
+        assert queue.delayed()[0].due_at > after(days=99 * 365).timestamp()
     """)
+
+
+def test_a_key_reaches_a_task_after_any_number_of_retries(project):
+    program = """
+        keyed = call_partner.using(key="k")
+        for end in (keyed.cancel, keyed.using(if_exists="replace").enqueue):
+            result = keyed.enqueue()
+            for _ in range(12):
+                assert result.reschedule(after(days=0))
+                work()
+            assert latest(result).attempts == 12 and end()
+            assert not exists(result) and queue.stats()["delayed"] == 0
+    """
+    project.run(program, RETRIES=25, RETRY_DELAY=600)
+
+
+def test_a_redriven_task_without_a_record_gets_its_retries_again(project):
+    program = """
+        result = call_partner.using(key="k").enqueue()
+        work()
+        backend.results.clear()
+        assert latest(result).status == "FAILED"
+        queue.redrive()
+        work()
+        assert queue.stats()["delivered"] == 6 and latest(result).status == "FAILED"
+    """
+    project.run(program, RETRIES=2)
 
 
 def test_one_task_of_a_function_waits_for_each_key(project):
@@ -470,6 +499,39 @@ def test_groups_take_turns_and_the_worker_sets_their_limits(project):
         assert (settings["group_concurrency"], settings["max_rate"]) == (2, "10000/s")
     """
     project.run(program, GROUP_CONCURRENCY=2, MAX_RATE={"default": "10000/s", "mail": "1/h"})
+
+
+def test_a_removed_limit_returns_to_its_default(project):
+    program = """
+        work()
+        assert [queue.stats()["settings"][one] for one in ("group_concurrency", "max_rate")] == {}
+    """
+    project.run(program.format([4, "1/h"]), GROUP_CONCURRENCY=4, MAX_RATE="1/h")
+    project.run(program.format([1, None]), MAX_RATE={"mail": "1/h"})
+
+
+def test_an_id_from_a_column_for_uuids_names_its_task(project):
+    project.run("""
+        import uuid
+        result = note.enqueue()
+        stored = uuid.UUID(result.id)
+        assert note.get_result(stored) == note.get_result(str(stored)) == result
+        assert backend.reschedule(stored, after(days=1)) and backend.cancel(stored)
+    """)
+
+
+def test_a_task_whose_record_is_evicted_keeps_its_attempts(project):
+    program = """
+        from django.tasks.signals import task_started
+        result = call_partner.enqueue()
+        def evict(**_):
+            backend.results.clear()
+            assert not latest(result).is_finished
+        task_started.connect(evict)
+        work()
+        assert (latest(result).status, result.attempts, len(result.errors)) == ("FAILED", 3, 3)
+    """
+    assert "AssertionError" not in project.run(program, RETRIES=2)
 
 
 def test_a_snooze_uses_no_retry_and_no_delivery(project):
