@@ -219,7 +219,7 @@ def flood(site, client):
         earlier = earlier or list(results)
 
 
-@scenario(django="not yet")
+@scenario()
 def test_unread_results_make_room_for_new_ones_and_status_says_so(site_on, tmp_path):
     with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
         site = site_on(cluster, "lease=10", processes=1)
@@ -232,7 +232,7 @@ def test_unread_results_make_room_for_new_ones_and_status_says_so(site_on, tmp_p
     assert status.returncode == 0
 
 
-@scenario(django="not yet")
+@scenario()
 def test_results_are_stored_after_others_have_filled_the_nodes_and_their_reserve(site_on):
     with new_cluster(1, env=SMALL_CACHES) as cluster, cluster.client() as client:
         site = site_on(cluster, "lease=10", processes=1)
@@ -264,7 +264,7 @@ def test_a_group_ends_although_its_members_results_were_evicted(site_on):
             until(lambda: "9" in site.lines("done"), "the callback")
 
 
-@scenario(django="not yet")
+@scenario()
 def test_results_in_the_cache_of_earlier_releases_are_read(site_on, framework, cluster, client):
     site = site_on(cluster, processes=1, retries=0)
     sent = site.app.send("count", [(1,)]) + site.app.send("fail")
