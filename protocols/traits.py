@@ -79,6 +79,13 @@ PREVALIDATED: set[type[Any]] = set()
 OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
 REMOVALS: dict[type[Any], bool] = {}
 ADDS_STATE: dict[type[Any], bool] = {Cancel: False}
+UNANSWERED: set[type[Any]] = set()
+
+
+def unanswered(kind: type[M]) -> type[M]:
+    """Declare that a built-in query gets no response, so a node may join consecutive ones."""
+    UNANSWERED.add(kind)
+    return kind
 
 
 class Returning(Protocol[R_co]):

@@ -241,6 +241,10 @@ def unix_time_us(at: datetime, now_us: int) -> int:
     return max(1, at_us)
 
 
+def datetime_of(unix_us: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=unix_us)
+
+
 def due_at(row: Row, at: datetime) -> Row:
     """Return a new row with the delay until `at`."""
     if row.delay_us:

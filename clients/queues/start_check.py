@@ -19,7 +19,7 @@ from ...protocols.queue.messages import (
     Settlement,
 )
 from ..core.policy import LONG_AGO
-from ..core.queues.pace import StartPace, paced_at
+from ..core.queues.pace import StartPace
 from ..core.queues.records import PLUGIN, Lease
 from ..core.records import Call
 from ..errors import expect
@@ -44,7 +44,8 @@ class StartCheck(ClientState):
     def after_fork(self) -> None:
         self._read_at: dict[str, float] = {}
         """By queue, when the last read began that found it running."""
-        self._paces: dict[str, StartPace | None] = {}
+        self._paces: dict[str, tuple[StartPace, StartPace]] = {}
+        """By queue: the pace of its deliveries, and that of the starts, which ends with it."""
         self._mutex = threading.Lock()
 
     def keeps_pace(self, lease: Lease) -> bool:
@@ -57,8 +58,9 @@ class StartCheck(ClientState):
         with self._mutex:
             if len(self._paces) >= QUEUES_MAX and name not in self._paces:
                 self._paces.clear()
-            pace = self._paces[name] = paced_at(self._paces.get(name), known.interval_s)
-            if pace is not None and not pace.admit(now):
+            if name not in self._paces or self._paces[name][0] is not known:
+                self._paces[name] = known, StartPace(known.interval_s)
+            if not self._paces[name][1].admit(now):
                 return False
         receipt.admitted_at = now
         return True

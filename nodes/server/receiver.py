@@ -18,7 +18,7 @@ from ...bus.publications import Gaps
 from ...protocols.allowances import Allowance
 from ...protocols.common.load import is_renewal
 from ...protocols.plugin import FOREVER, Request
-from ...protocols.queue.messages import Started
+from ...protocols.traits import UNANSWERED
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
 from .fair_queue import FairQueue, Limits
@@ -191,7 +191,7 @@ class Receiver:
             if (request := self._decode(engine, route, frame, began)) is None:
                 continue
             operations += len(request.operations)
-            if last is not None and _are_starts_of_one_worker(last, request):
+            if last is not None and _may_join(last, request):
                 last.sequences = [*last.sequences, *request.sequences]
                 last.operations = [*last.operations, *request.operations]
                 size += len(frame)
@@ -246,10 +246,10 @@ class Receiver:
         self._counters.dropped[cause] += 1
 
 
-def _are_starts_of_one_worker(first: Request, second: Request) -> bool:
-    if len(second.operations) != 1 or type(second.operations[0]) is not Started:
+def _may_join(first: Request, second: Request) -> bool:
+    if len(second.operations) != 1 or type(second.operations[0]) not in UNANSWERED:
         return False
-    if not first.operations or type(first.operations[0]) is not Started:
+    if not first.operations or type(first.operations[0]) is not type(second.operations[0]):
         return False
     if first.principals or second.principals or first.keys or second.keys:
         return False

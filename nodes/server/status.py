@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from ...bus.zeromq import descriptors
-from ...clients.queues import time_zones
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import CONTROL
 from ..build import build_id
@@ -99,7 +98,6 @@ class StatusReporter:
                 "pid": os.getpid(),
                 "version": self._launch.version,
                 "build": self._launch.build,
-                "time_zone_data": time_zones.version(),
                 "history": list(self._history.samples),
                 "incarnation": f"{engine.identity.incarnation:016x}",
                 **self._condition(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -21,9 +21,11 @@ from .messages import (
     SettleNamed,
     SettleOwn,
 )
+from .state.table import QueueTable
 
-OFFSET_SLACK_US = 20_000
-"""The wall offset stays within this below the measured one, so that no job is early."""
+OFFSET_MARGIN_US, OFFSET_SLACK_US = 10_000, 250_000
+"""A new wall offset is the first below the measured one, so that no job is early. It is kept until
+it is the second below. Real time loses a few message delays in each failover."""
 
 
 class Stamper:
@@ -76,6 +78,8 @@ class Stamper:
     def _wall_offset(self) -> int:
         """Each reading differs a little. Jobs for one time would then lose their order."""
         measured = self._port.wall_times_us(self._group)[0] - self._port.real_time_us(self._group)
+        table = cast(QueueTable, self._port.machine(self._group))
+        self._wall_offset_us = self._wall_offset_us or table.wall_offset_us
         if not 0 <= measured - self._wall_offset_us <= OFFSET_SLACK_US:
-            self._wall_offset_us = measured - OFFSET_SLACK_US // 2
+            self._wall_offset_us = measured - OFFSET_MARGIN_US
         return self._wall_offset_us

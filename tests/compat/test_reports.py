@@ -79,7 +79,7 @@ def test_nodes_report_every_declared_field():
     in_no_scene |= {"Queues.withheld", "QueueSize.withheld"}  # See test_memory_shortage.py.
     in_no_scene |= {"EvictedResults.lifetime_s", "EvictedResults.is_exact"}
     in_no_scene |= {"Caches.evicted_results"}  # See test_lifetimes.py.
-    in_no_scene |= {"Process.time_zone_data"}  # See test_store_differences.py.
+    in_no_scene |= {"Queues.time_zone_data"}  # See test_store_differences.py.
     in_no_scene |= {"Process.buffers"}  # See test_memory_report.py.
     in_no_scene |= {"Process.http_url"}  # See test_dashboard_jobs.py.
     assert set(declared_fields(Report)) - reported == {"Report.json", *in_no_scene}

@@ -41,7 +41,7 @@ def test_each_form_of_url_gives_its_database(url, number):
 def test_different_time_zone_data_is_reported():
     def warnings(*versions):
         reports = {
-            f"node{number}": decode({"process": {"time_zone_data": version}})
+            f"node{number}": decode({"queue": {"time_zone_data": version}})
             for number, version in enumerate(versions, 1)
         }
         return [reason.message for reason in zone_data_differences(reports)]

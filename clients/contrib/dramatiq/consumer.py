@@ -161,7 +161,7 @@ class Consumer(dramatiq.Consumer):
         if message.failed:
             job.reject(message.failure or "a middleware failed the message", retry)
         elif retry:
-            job.retry(retry.body, retry.delay_s, message.failure)
+            job.retry(retry.body, retry.delay_s, message.failure, _without_traceback(retry.body))
         else:
             job.ack()
 
@@ -194,3 +194,9 @@ class Consumer(dramatiq.Consumer):
 
     def close(self) -> None:
         self._intake.close()
+
+
+def _without_traceback(body: bytes) -> bytes:
+    """A full node still lets a retry grow by its count, but not by a traceback."""
+    message: dramatiq.Message[Any] = dramatiq.Message.decode(body)
+    return message.encode() if message.options.pop("traceback", None) else b""

@@ -341,6 +341,7 @@ class FlowControl:
         if notification.deleted:
             if stream is not None:
                 self._receivers.discard_prefetched(stream.queue)
+                stream.queue.pace = None
             return
         if stream is None or stream.queue.name != notification.queue or stream.state is CLOSED:
             queue = self._registry.queue(notification.queue)

@@ -246,6 +246,7 @@ class QueueClientPlugin(ClientPlugin):
         """Record that this client deleted a queue."""
         if (queue := self._registry.queues.get(name)) is not None:
             self._receivers.discard_prefetched(queue)
+            queue.pace = None
             if not any(stream.receivers for stream in queue.streams.values()):
                 queue.forget_settings()
 

@@ -330,6 +330,11 @@ class Puts:
         if len(rest) > 1 and failure.code is Code.TOO_LARGE:  # applies only to the first
             self._requeue(batch[0].queue, rest[1:])
             del rest[1:]
+        elif keyed := [put for put in rest[1:] if any(one.key for one in put.options.values())]:
+            for put in keyed:  # It may need no room, so it gets a verdict of its own.
+                put.atomic = True
+            self._requeue(batch[0].queue, keyed)
+            rest = [put for put in rest if put.sent]
         if rest:
             self._on_failure(rest, failure)
 

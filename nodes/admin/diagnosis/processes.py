@@ -111,7 +111,7 @@ def store_differences(reports: Mapping[str, Report]) -> list[Reason]:
 def zone_data_differences(reports: Mapping[str, Report]) -> list[Reason]:
     nodes: dict[str, list[str]] = {}
     for name, report in reports.items():
-        if version := report.process.time_zone_data:
+        if version := report.queue.time_zone_data:
             nodes.setdefault(version, []).append(name)
     parties = [(names, version) for version, names in nodes.items()]
     return [zone_data_differs(parties)] if len(parties) > 1 else []

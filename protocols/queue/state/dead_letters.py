@@ -100,6 +100,7 @@ def _requeue(store: MessageStore, moment: Moment, ids: Sequence[int]) -> None:
             message,
             dead.row,
             moment.real_time_us,
+            given_due_us=dead.given_due_us,
             is_redriven=moment.supports(features.WHOLE_JOBS),
             moved_to=dead.moved_to,
             is_apart=dead.is_apart,

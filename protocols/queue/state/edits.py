@@ -8,7 +8,7 @@ with its key adds a new message, and it can only be *marked*: it is deleted when
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
@@ -40,12 +40,14 @@ def holder_of(store: MessageStore, key: str, moment: Moment) -> int:
 
 def holds_key(record: Record, moment: Moment) -> bool:
     """A message with a token has an expired lease, under which it may yet run and be acked."""
-    return not (record.has_failed or record.token or record.is_overdue(moment))
+    has_run = record.has_failed or record.is_redriven
+    return not (has_run or record.token or record.is_overdue(moment))
 
 
-def supersede(store: MessageStore, key: str) -> None:
-    """Let no message with this key start again. A run that has begun is not interrupted."""
-    ids = list(store.names.newest_first(key))
+def supersede(store: MessageStore, key: str, lowest: int) -> None:
+    """Let no message with this key start again, from the id `lowest` on. A run that has begun is
+    not interrupted."""
+    ids = list(takewhile(lowest.__le__, store.names.newest_first(key)))
     for message in ids:
         if message in store.leased and message not in store.marked:
             store.mark(message, is_cancelled=False)

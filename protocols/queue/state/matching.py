@@ -7,7 +7,7 @@ and returns the id after which to go on, or else 0.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from heapq import nsmallest
+from heapq import merge, nsmallest
 from itertools import islice
 
 from ...plugin import Moment
@@ -38,7 +38,8 @@ def listed(
 ) -> tuple[list[Record], int]:
     """Return up to `count` messages of the listing."""
     if query.state == "delayed":
-        return list(islice(_records(store, _soonest(store, query, count), query.group), count)), 0
+        ids, last = _soonest(store, query, count)
+        return list(islice(_records(store, ids, query.group), count)), last
 
     def has_state(message: int) -> bool:
         if query.state == "ready":
@@ -58,14 +59,27 @@ def _has_failed(store: MessageStore, message: int) -> bool:
     return (record := store.unleased(message)) is not None and record.has_failed
 
 
-def _soonest(store: MessageStore, query: PeekMatches, count: int) -> Iterable[int]:
+def _soonest(store: MessageStore, query: PeekMatches, count: int) -> tuple[Iterable[int], int]:
     last = store.delayed.get(query.after)
     due_us = query.after_due_us or (last.due_us if last else 0)
     if query.group:
-        return store.group_delays.soonest(query.group, due_us, query.after)
-    records = filter(None, map(store.delayed.get, store.names.oldest_first(query.key)))
+        return store.group_delays.soonest(query.group, due_us, query.after), 0
+    named = list(islice(store.names.oldest_first(query.key), SCANNED_MAX + 1))
+    if len(named) > SCANNED_MAX:  # too many to sort, so look for them among all delays
+        scanned = list(islice(delayed_after(store, due_us, query.after), SCANNED_MAX))
+        ids = [message for message in scanned if store.key_of(message) == query.key]
+        return ids, scanned[-1] if len(scanned) == SCANNED_MAX and len(ids) < count else 0
+    records = filter(None, map(store.delayed.get, named))
     later = (pair for one in records if (pair := (one.due_us, one.id)) > (due_us, query.after))
-    return [message for _, message in nsmallest(count, later)]
+    return [message for _, message in nsmallest(count, later)], 0
+
+
+def delayed_after(store: MessageStore, due_us: int, message: int) -> Iterator[int]:
+    """Yield the ids of the delayed messages that come due after this one."""
+    both = store.delays, store.group_delays.schedule
+    return (
+        one for _, one in merge(*[one.entries.starting_at(due_us, message + 1) for one in both])
+    )
 
 
 def _records(store: MessageStore, ids: Iterable[int], group: str) -> Iterator[Record]:

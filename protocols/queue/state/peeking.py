@@ -164,10 +164,8 @@ def _soonest(store: MessageStore, query: Peek, count: int) -> list[Record]:
     """The delayed messages that come due next after the message `query.delayed`."""
     last = store.delayed.get(query.delayed)
     due_us = query.after or (last.due_us if last else 0)
-    start = due_us, query.delayed + 1
-    both = store.delays, store.group_delays.schedule
-    entries = islice(heapq.merge(*[one.entries.starting_at(*start) for one in both]), count)
-    return [store.delayed[message] for _, message in entries]
+    ids = islice(matching.delayed_after(store, due_us, query.delayed), count)
+    return [store.delayed[message] for message in ids]
 
 
 def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[Record]:

@@ -29,8 +29,11 @@ from ..messages import (
 from . import edits
 from .overflow import REPEAT, Overflow
 from .queue import TOO_LARGE, Queue
-from .records import BULK_MIN, STEP, Batch, DedupEntry, Record, size
+from .records import BULK_MIN, STEP, Batch, DedupEntry, Record, SealedRow, size
 from .requeueing import delay, end_of_delay
+
+_SEALED_COST = 4
+"""Cutting a message out of its batch takes about this many times as long if that is sealed."""
 
 
 class _Run(msgspec.Struct):
@@ -104,11 +107,13 @@ class _RowByRow:
         self._operation = operation
         self._overflow = overflow
         self._run = _Run()
+        self._replaced: dict[str, int] = {}
+        """By key: the last row that has replaced all before it."""
 
     def put(self, options: Sequence[RowOptions]) -> Result:
         operation, settings = self._operation, self._queue.settings
         rows = list(zip(operation.rows, options or [NO_OPTIONS] * len(operation.rows), strict=True))
-        if options and self._thin_out(options):
+        if options and self._prepare_to_replace(rows):
             return REPEAT
         is_limited = bool(settings.max_length or settings.max_bytes)
         if operation.atomic:
@@ -125,18 +130,32 @@ class _RowByRow:
         self._end_run()
         return Stored(tuple(ids), refused)
 
-    def _thin_out(self, options: Sequence[RowOptions]) -> bool:
-        """Delete some of the messages to replace, if they are too many for one operation."""
-        store, most = self._queue.store, STEP + len(options)
-        if store.names.keys.count <= most:
+    def _prepare_to_replace(self, rows: Sequence[tuple[Row, RowOptions]]) -> bool:
+        """Do a part of the work, if the messages to replace are too many for one operation."""
+        store = self._queue.store
+        if store.names.keys.count <= edits.SELECTED_MAX:
             return False
-        keys = dict.fromkeys([one.key for one in options if one.if_exists == REPLACE])
+        keys = dict.fromkeys([own.key for row, own in rows if self._will_replace(row, own)])
         named = (message for key in keys for message in store.names.oldest_first(key))
+        most = STEP + len(rows)
         waiting = list(islice((one for one in named if one not in store.leased), most + 1))
-        if len(waiting) <= most:
+        if len(waiting) > most:
+            edits.delete(store, waiting[: edits.SELECTED_MAX])
+            return True
+        left = STEP
+        for message in waiting:
+            if message not in store.waiting and message not in store.delayed:
+                if left <= 0:
+                    return True
+                record = store.give_record(message)  # It waits in the same place as before.
+                left -= _SEALED_COST if record and type(record.row) is SealedRow else 1
+        return False
+
+    def _will_replace(self, row: Row, options: RowOptions) -> bool:
+        queue = self._queue
+        if options.if_exists != REPLACE or queue.refusal(1, size(row)) is TOO_LARGE:
             return False
-        edits.delete(store, waiting[:STEP])
-        return True
+        return not queue.dedup.find(row.dedup_id, self._moment.time_us, queue.settings.dedup_us)
 
     def _admit(self, rows: Sequence[tuple[Row, RowOptions]]) -> Failure | None:
         """Make room for all of the rows, or return why they are refused."""
@@ -192,7 +211,8 @@ class _RowByRow:
             if refused is not None:
                 return refused
         if replaces:
-            edits.supersede(queue.store, options.key)
+            edits.supersede(queue.store, options.key, self._replaced.get(options.key, 0))
+            self._replaced[options.key] = message
         if options.key:
             queue.store.own_names().add_key(message, options.key)
         if _needs_record(row):
@@ -264,7 +284,8 @@ class _Growth(msgspec.Struct):
 
 
 def _exists(holder: int) -> Failure:
-    return Failure(Code.KEY_EXISTS, "a message with this key waits already", (str(holder),))
+    text = f"the message {holder} has this key, and waits already"
+    return Failure(Code.KEY_EXISTS, text, (str(holder),))
 
 
 def _put_fresh(queue: Queue, first: int, rows: tuple[Row, ...], moment: Moment, total: int) -> None:

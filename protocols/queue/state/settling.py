@@ -240,7 +240,7 @@ def retry(queue: Queue, moment: Moment, operation: Retry) -> int:
         _uncounted(_begin(queue, record, moment.time_us), moment),
         row=row,
         suspicion=NO_SUSPICION,
-        is_retried=record.is_retried or operation.has_run,
+        is_retried=record.is_retried or record.is_redriven or operation.has_run,
         is_redriven=False,
         given_due_us=operation.given_due_us,
     )

@@ -145,6 +145,8 @@ class QueueTable(StateMachine):
         """As `dirty`, by queue and name."""
         self.has_applied: Callable[[int, int], bool] = lambda client, sequence: False
         """That of the replica, once it is attached."""
+        self.wall_offset_us = 0
+        """The last that a put had, for the next leader. A snapshot omits it."""
         self._garbage: deque[Iterator[None]] = deque()
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Declare: self._declare,
@@ -301,6 +303,7 @@ class QueueTable(StateMachine):
         if operation.key and not moment.supports(features.WHOLE_JOBS):
             return old_entries.put_with_key(queue, moment, operation)
         if operation.key or operation.options:
+            self.wall_offset_us = operation.wall_offset_us or self.wall_offset_us
             return putting.put(queue, moment, operation)
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
             return stored

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from ...common.sorted_keys import SortedKeys
 from ..messages import LeaseRow, Row
-from .groups import Group
+from .aside import Aside
+from .groups import Group, Groups
+from .order import Order
+from .packed.pages import PagedMap
 from .records import Record, rank
-
-if TYPE_CHECKING:
-    from .store import MessageStore
+from .usage import Usage
 
 ID_MASK = (1 << 64) - 1
 
@@ -27,6 +29,31 @@ FRONT, NO_RANK = -1, 1 << 80
 """A rank ahead of every other, and one behind every other."""
 
 UNGROUPED, HEAD, SUSPECTED = range(3)
+
+
+class Store(Protocol):
+    """The part of a `MessageStore` that turns depend on. That class describes the fields."""
+
+    waiting: PagedMap[Record]
+    leased: dict[int, Record]
+    aside: Aside
+    order: Order
+    heads: Order
+    suspects: SortedKeys[int]
+    groups: Groups
+    in_flight: dict[str, int]
+    usage: Usage
+    group_concurrency: int
+    group_order: bool
+    is_ordered: bool
+    further: int
+    behind_delay: int
+    pinned: int
+    pinned_bytes: int
+
+    @property
+    def excess_suspects(self) -> int: ...
+    def own_groups(self) -> Groups: ...
 
 
 def choose(turns: Mapping[int, int], ungrouped: int, head: int, suspect: int) -> int:
@@ -44,21 +71,21 @@ def suspect_key(record: Record) -> int:
     return rank(record.row.priority, position) << 64 | record.id
 
 
-def suspects_in_order(store: MessageStore) -> Iterator[tuple[int, int]]:
+def suspects_in_order(store: Store) -> Iterator[tuple[int, int]]:
     """Yield the rank and the id of each."""
     excess = store.excess_suspects
     for number, key in enumerate(store.suspects):
         yield FRONT if number < excess else key >> 64, key & ID_MASK
 
 
-def add_rank(store: MessageStore, record: Record, turn: int = 0) -> None:
+def add_rank(store: Store, record: Record, turn: int = 0) -> None:
     if record.suspicion:
         store.suspects.add(suspect_key(record))
     else:
         (store.heads if record.row.group else store.order).add(record, turn)
 
 
-def remove_rank(store: MessageStore, record: Record, turn: int = 0) -> None:
+def remove_rank(store: Store, record: Record, turn: int = 0) -> None:
     if store.aside.files and store.aside.discard_record(record):
         return
     if record.suspicion:
@@ -67,11 +94,11 @@ def remove_rank(store: MessageStore, record: Record, turn: int = 0) -> None:
         (store.heads if record.row.group else store.order).remove(record, turn)
 
 
-def turn_of(store: MessageStore, record: Record) -> int:
+def turn_of(store: Store, record: Record) -> int:
     return store.groups[record.row.group].turn if record.row.group else 0
 
 
-def set_group_rules(store: MessageStore, concurrency: int, group_order: bool) -> None:
+def set_group_rules(store: Store, concurrency: int, group_order: bool) -> None:
     """A change visits the groups that have leases, and those that a delay may hold up."""
     is_ordered = group_order and concurrency == 1
     store.group_order = group_order
@@ -84,7 +111,7 @@ def set_group_rules(store: MessageStore, concurrency: int, group_order: bool) ->
                 _on_changed(store, group, name)
 
 
-def count_freed_by(store: MessageStore, acks: Iterable[LeaseRow]) -> int:
+def count_freed_by(store: Store, acks: Iterable[LeaseRow]) -> int:
     """How many more messages would be `available` after these acks. It may count one that a delay
     holds up."""
     acked: Counter[str] = Counter()
@@ -98,28 +125,28 @@ def count_freed_by(store: MessageStore, acks: Iterable[LeaseRow]) -> int:
     return freed
 
 
-def set_turn(store: MessageStore, name: str, turn: int) -> None:
+def set_turn(store: Store, name: str, turn: int) -> None:
     """Let a group's next message rank no earlier than `turn`."""
     if (group := store.groups.open(name)) is not None:
         _set_turn(store, group, turn)
         _on_changed(store, group, name)
 
 
-def _set_turn(store: MessageStore, group: Group, turn: int) -> None:
+def _set_turn(store: Store, group: Group, turn: int) -> None:
     if group.offered:
         remove_rank(store, store.waiting[group.offered], group.turn)
         group.offered = 0
     store.groups.set_turn(group, turn)
 
 
-def join_group(store: MessageStore, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
+def join_group(store: Store, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
     group = store.own_groups().join(record, is_delayed=not ready)
     _count_ready(store, group, record.row, ready, ready_bytes)
     _on_changed(store, group, record.row.group)
 
 
 def leave_group(
-    store: MessageStore, record: Record, ready: int = 0, ready_bytes: int = 0, turn: int = 0
+    store: Store, record: Record, ready: int = 0, ready_bytes: int = 0, turn: int = 0
 ) -> None:
     group = store.groups.leave(record, is_delayed=not ready)
     _count_ready(store, group, record.row, -ready, -ready_bytes)
@@ -132,7 +159,7 @@ def leave_group(
         _on_changed(store, group, record.row.group)
 
 
-def _count_ready(store: MessageStore, group: Group, row: Row, count: int, total: int) -> None:
+def _count_ready(store: Store, group: Group, row: Row, count: int, total: int) -> None:
     group.ready += count
     group.ready_bytes += total
     if group.is_delayed:
@@ -142,7 +169,7 @@ def _count_ready(store: MessageStore, group: Group, row: Row, count: int, total:
         store.pinned_bytes += total
 
 
-def count_in_flight(store: MessageStore, name: str, change: int) -> None:
+def count_in_flight(store: Store, name: str, change: int) -> None:
     before = store.in_flight.pop(name, 0)
     if after := before + change:
         store.in_flight[name] = after
@@ -153,13 +180,13 @@ def count_in_flight(store: MessageStore, name: str, change: int) -> None:
         _on_changed(store, group, name)
 
 
-def _on_changed(store: MessageStore, group: Group, name: str) -> None:
+def _on_changed(store: Store, group: Group, name: str) -> None:
     _offer(store, group, name)
     if store.usage.sealed and name not in store.in_flight:
         store.groups.pack(name)
 
 
-def _offer(store: MessageStore, group: Group, name: str) -> None:
+def _offer(store: Store, group: Group, name: str) -> None:
     """Offer the first of the group, if it may be leased, and no other."""
     free = store.group_concurrency - store.in_flight.get(name, 0)
     head, is_delayed = group.head(store.is_ordered) if free > 0 else (0, False)

@@ -16,6 +16,7 @@ from coterie.protocols.queue.messages import (
     Declare,
     Delivered,
     Expire,
+    Peek,
     Put,
     QueueSettings,
     RescheduleMessages,
@@ -67,10 +68,32 @@ def test_a_change_reaches_every_match_once_in_bounded_steps(partition, kind, by)
 
 def test_a_replacement_of_very_many_takes_several_puts(partition):
     put_keyed(partition, 2 * STEP)
-    refused = put_keyed(partition, 1, REPLACE)
-    assert (refused.code, refused.detail) == (Code.FULL, (DROPPING,))
+    for _ in range(STEP // SELECTED_MAX):
+        refused = put_keyed(partition, 1, REPLACE)
+        assert (refused.code, refused.detail) == (Code.FULL, (DROPPING,))
     (newest,) = put_keyed(partition, 1, REPLACE).ids
     assert [one.id for one in partition.lease(9)] == [newest]
+
+
+@pytest.mark.parametrize("row", [Row(b"", dedup_id="once"), Row(bytes(99))])
+def test_a_replacement_that_stores_nothing_deletes_nothing(partition, row):
+    partition.apply(ConfigureSettings("q", SomeSettings(max_bytes=50)))
+    partition.put(b"", dedup_id="once")
+    put_keyed(partition, 2 * STEP)
+    partition.apply(Put("q", (row,), key="k", replaces=True))
+    assert partition.queue().store.ready == 2 * STEP + 1
+
+
+def test_many_keys_are_replaced_at_once_after_steps_that_lose_nothing(partition):
+    options = tuple(RowOptions(str(number), REPLACE) for number in range(2 * STEP))
+    old, new = (
+        Put("q", (Row(body),) * len(options), True, options=options) for body in (b"", b".")
+    )
+    ids = partition.apply(old).ids
+    assert partition.apply(new).detail == (DROPPING,)
+    assert [one.id for one in partition.peek(Peek("q", STEP)).messages] == list(ids[:STEP])
+    assert len(partition.apply(new).ids) == partition.queue().store.bytes == len(options)
+    assert partition.queue().store.ready == len(options)
 
 
 def test_keyed_rows_share_a_batch(partition):
@@ -146,7 +169,9 @@ def test_a_worker_is_told_of_a_mark_until_its_lease_ends_also_by_a_new_leader(le
 
 def test_jobs_for_one_time_keep_their_order_whatever_the_clocks_jitter(leader):
     at_us, store = 2_000_000_000 * SECOND, leader.table.queues["q"].store
-    for jitter_us in (0, 3_000, -3_000, 0):
+    for jitter_us in (0, 3_000, -3_000, 0, 90_000):
+        if jitter_us > 3_000:  # what a failover has cost real time
+            leader.elect()
         leader.pass_time(0.5)
         wall_us = at_us - 60 * SECOND + leader.port.real_time_us(1) + jitter_us
         leader.port.wall_times_us = lambda group, wall_us=wall_us: (wall_us, wall_us)

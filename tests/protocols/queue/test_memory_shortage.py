@@ -444,6 +444,15 @@ def test_only_a_small_queue_may_split_its_backlog_on_a_short_node(env):
     assert not env.admits(Put("q", (Row(b"x"),), key="key"))
 
 
+def test_a_short_node_still_cancels_by_key(env):
+    for number in range(400):
+        env.request(Put("q", (Row(b"x" * 100),), key=str(number)))
+    env.wait(10)
+    env.shortage = SHORT
+    for number in range(1, 400, 2):
+        assert env.request(CancelMessages("q", key=str(number)))[0].count == 1
+
+
 def cancels(env, message):
     operation = CancelMessages("q", (message,))
     return env.admits(operation) and env.request(operation)[0].count
@@ -496,10 +505,10 @@ def test_many_quiet_groups_come_due_only_as_fast_as_a_short_node_leases(env):
     assert env.table.queues["q"].store.available == RATION
 
 
-def test_a_retry_needs_room_only_for_what_it_adds(env, monkeypatch):
+def test_a_retry_needs_room_only_to_add_more_than_a_nack(env, monkeypatch):
     env.request(Declare("q", QueueSettings()), put(bytes(100)))
     env.ask()
     (held,) = env.leases()
     monkeypatch.setattr(env.plugin.quotas, "refusal", lambda *_: Failure(Code.FULL))
-    retries = [Retry("q", held.id, held.token, Row(bytes(size))) for size in (100, 101)]
+    retries = [Retry("q", held.id, held.token, Row(bytes(size))) for size in (600, 601)]
     assert list(map(env.admits, retries)) == [True, False]

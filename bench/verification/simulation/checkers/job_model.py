@@ -198,7 +198,7 @@ class JobModel:
             return known
         time_us, same = self.now.real_time_us, self._named((), options.key, "")
         unstarted = [job for job in same if not (job.deliveries or job.is_retried or job.token)]
-        holders = [job.id for job in unstarted if not job.has_expired(time_us)]
+        holders = [job.id for job in unstarted if not (job.is_redriven or job.has_expired(time_us))]
         if holders and options.if_exists == m.RAISE:
             return 0
         if holders and options.if_exists == m.KEEP:
@@ -330,7 +330,10 @@ class JobModel:
                 size(retry.row),
                 retry.given_due_us,
             )
-            job.is_retried, job.is_redriven = job.is_retried or retry.has_run, False
+            job.is_retried, job.is_redriven = (
+                job.is_retried or job.is_redriven or retry.has_run,
+                False,
+            )
             job.deliveries, job.suspicion = job.deliveries - job.has_begun, ""
             self._give_back(job, retry.row.delay_us)
         return [m.DONE]
@@ -418,7 +421,7 @@ class JobModel:
         dead = self._dead(redrive.ids or [number for number in self.jobs if number > redrive.above])
         for job in dead:
             job.put_us, job.deliveries, job.token, job.holder = self.now.real_time_us, 0, 0, (0, 0)
-            job.given_due_us, job.is_retried, job.is_redriven = 0, False, True
+            job.is_retried, job.is_redriven = False, True
             self._move(job, "ready")
         return len(dead)
 

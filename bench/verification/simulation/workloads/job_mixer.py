@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from datetime import UTC, datetime
 from typing import Any
 
 from .....clients.errors import CoterieError, Full, KeyExists, Unsupported
 from .....clients.queues.message import AsyncMessage
+from .....clients.queues.requests import datetime_of
 from .....protocols.versions import CLUSTER_VERSION
 from ..violation import Violation
 from .process import Process
@@ -44,7 +44,7 @@ class JobMixer:
                 raise
 
     def _when(self) -> dict[str, Any]:
-        soon = datetime.fromtimestamp(self._queue._wall.time_ns() / 1e9 + 0.5, UTC)
+        soon = datetime_of(self._queue._wall.time_ns() // 1_000 + 500_000)
         return self._pick(({"delay": 0}, {"delay": 0}, {"delay": 0.3}, {"at": soon}))
 
     def _selection(self) -> dict[str, Any]:

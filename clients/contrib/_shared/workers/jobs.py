@@ -21,7 +21,7 @@ from ....queues.queue import AsyncQueue, Queue
 from ....queues.requests import IfExists
 from ..migration.retry_copies import RetryCopies
 from ..site import Site
-from .unclaimed import Unclaimed, without_wait
+from .unclaimed import Unclaimed, is_redriven, without_wait
 from .waiting import WORKER, logger
 
 DELAY_MAX_S = DELAY_MAX_US // 1_000_000
@@ -118,7 +118,7 @@ class Job:
     @property
     def is_redriven(self) -> bool:
         """Whether it was a dead letter since its last retry. Its retries then begin again."""
-        return self.message._lease.delivery.is_redriven
+        return is_redriven(self.message)
 
     @property
     def is_last(self) -> bool:
@@ -173,16 +173,20 @@ class Job:
             self.release(delay_s)
         return True
 
-    def retry(self, body: bytes, delay_s: float, failure: str = "") -> None:
-        """Run the job again with a new body. A `failure` is counted by the queue."""
+    def retry(self, body: bytes, delay_s: float, failure: str = "", shorter: bytes = b"") -> None:
+        """Run the job again with a new body, or with a `shorter` one if that finds no room. A
+        `failure` is counted by the queue."""
         retry = partial(self.message._retry_with, headers=without_wait(self.message))
         try:
             self._end(partial(retry, body, delay_s, failure), _REFUSALS)
-        except Full as error:  # The job keeps its back-off, and only this attempt is not counted.
-            self.nack(describe(error), max(delay_s, REFUSED_DELAY_S))
-        except TooLarge as error:
-            logger.error("%r cannot be retried: %s", self.message, error)
-            self.reject(describe(error))
+        except _REFUSALS as error:
+            if shorter:
+                self.retry(shorter, delay_s, failure)
+            elif isinstance(error, Full):  # The job keeps its back-off, but loses this count.
+                self.nack(describe(error), max(delay_s, REFUSED_DELAY_S))
+            else:
+                logger.error("%r cannot be retried: %s", self.message, error)
+                self.reject(describe(error))
 
     def _end(self, action: Callable[[], None], unless: Errors = ()) -> None:
         if self._settle(action, unless) and self._has_copy:

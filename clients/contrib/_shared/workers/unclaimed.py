@@ -17,7 +17,8 @@ from ....queues.jitter import with_jitter
 from ....queues.message import Message
 from .waiting import logger
 
-HEADER = "coterie-unclaimed"
+HEADER, REDRIVEN_HEADER = "coterie-unclaimed", "coterie-redriven"
+"""To the queue, a pass is a retry, which ends `is_redriven`. The second header carries that on."""
 UNCLAIMED_S = 86_400.0
 """A job that no worker has taken for this long becomes a dead letter."""
 DELAY_MIN_S, DELAY_MAX_S = 0.1, 300.0
@@ -41,12 +42,19 @@ class Unclaimed:
             logger.warning("Leaving %r for another worker: %s", message, reason)
         delay_s = min(max(waited_s * DELAY_SHARE, DELAY_MIN_S), DELAY_MAX_S)
         delay_s = with_jitter(delay_s, message.token)
-        return delay_s, message.headers | {HEADER: f"{waited_s + delay_s:.3f}"}
+        redriven = {REDRIVEN_HEADER: "yes"} if is_redriven(message) else {}
+        return delay_s, message.headers | {HEADER: f"{waited_s + delay_s:.3f}"} | redriven
+
+
+def is_redriven(message: Message) -> bool:
+    """Whether a job was a dead letter since its last run."""
+    return message._lease.delivery.is_redriven or REDRIVEN_HEADER in message.headers
 
 
 def without_wait(message: Message) -> dict[str, str]:
     """The headers of a job that a worker has taken."""
-    return {name: value for name, value in message.headers.items() if name != HEADER}
+    own = HEADER, REDRIVEN_HEADER
+    return {name: value for name, value in message.headers.items() if name not in own}
 
 
 def _waited_s(message: Message) -> float:

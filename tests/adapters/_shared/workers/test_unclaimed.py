@@ -26,3 +26,9 @@ def test_a_job_dies_once_its_delays_add_up_to_a_day():
 def test_a_bad_header_starts_a_new_wait(text):
     message = message_with({unclaimed.HEADER: text})
     assert unclaimed.Unclaimed().next_pass(message, "unknown task")[0] < 1
+
+
+def test_a_redriven_job_that_is_passed_on_still_gets_new_retries():
+    _, headers = unclaimed.Unclaimed().next_pass(message_with({}, is_redriven=True), "unknown task")
+    assert unclaimed.is_redriven(message_with(headers))
+    assert not unclaimed.without_wait(message_with(headers))

@@ -53,6 +53,42 @@ def test_a_put_tells_whether_it_has_stored_its_job(queue):
     assert bodies(queue.peek(9)) == [1, 4, 5, 6]
 
 
+def test_a_redriven_job_keeps_its_time_and_keeps_no_new_one_out(queue):
+    at = datetime.now(UTC) + timedelta(seconds=0.2)
+    queue.put("broken", key="k", at=at)
+    queue.get(timeout=5).reject()
+    queue.redrive()
+    queue.put("repaired", key="k")
+    assert bodies(queue.peek(9)) == ["broken", "repaired"]
+    assert queue.get(timeout=5).due_at == pytest.approx(at.timestamp(), abs=0.001)
+
+
+@pytest.mark.parametrize("on_full", ["reject", "block"])
+def test_a_keyed_put_that_needs_no_room_shares_no_refusal(cluster, name, on_full):
+    async def main():
+        async with coterie.AsyncClient(cluster.endpoints) as client:
+            queue = client.queue(name, max_length=2, on_full=on_full)
+            _, kept = await queue.put_many([b"old", b"old"], keys=["a", "b"])
+            plain, *keyed = await asyncio.gather(
+                queue.put(b"plain", timeout=1),
+                queue.put(b"new", key="a", if_exists="replace", timeout=1),
+                queue.put(b"new", key="b", timeout=1),
+                return_exceptions=True,
+            )
+            assert isinstance(plain, coterie.Full) and keyed[1] == kept
+            assert bodies(await queue.peek(9)) == [b"old", b"new"]
+
+    asyncio.run(main())
+
+
+def test_a_rate_begins_anew_with_its_queue(client, name):
+    queue = client.queue(name, max_rate="1/m")
+    for _ in range(2):
+        queue.put(b"")
+        assert queue.get(timeout=5).may_start()
+        queue.delete()
+
+
 def test_concurrent_keyed_puts_each_get_their_own_id(cluster, name):
     async def main():
         async with coterie.AsyncClient(cluster.endpoints) as client:
@@ -73,7 +109,8 @@ def test_a_job_reports_the_time_that_it_was_given(queue):
     queue.put_many(range(50), at=soon, group="g")
     for number in range(50):
         with queue.get(timeout=5) as message:
-            assert (message.body, message.due_at) == (number, soon.timestamp())
+            due_at = max(soon.timestamp(), message.enqueued_at)  # A past time means now.
+            assert (message.body, message.due_at) == (number, due_at)
             assert time.time() >= soon.timestamp()
     assert queue.reschedule([job], at=soon) == 1
     queue.put("past", at=soon - timedelta(days=9_000))
