@@ -18,6 +18,7 @@ from .deliveries import Delivery, Watcher, current, in_worker, worker_brokers
 from .labels import delay_of, priority_of
 from .listener import Listener
 from .migration.long_delays import remaining_delay_s
+from .pipelines import PipelineKeeper
 from .retries import DelayRemover
 from .tasks import DELAY_IS_GIVEN, Task
 
@@ -97,7 +98,9 @@ class CoterieBroker(AsyncBroker):
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:
             hooks.check()
-            self.middlewares.insert(0, self._watcher)
+            keeper = PipelineKeeper()
+            keeper.set_broker(self)
+            self.middlewares[:0] = self._watcher, keeper
             self.add_middlewares(DelayRemover())
         if self.is_worker_process:
             worker_brokers.add(self)

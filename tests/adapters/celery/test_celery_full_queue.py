@@ -236,10 +236,7 @@ def refusing(monkeypatch, word):
     [(key, None) for key in ("counter", "header", "size", "taskset", ".0/", "task-meta")]
     + [("added.", adder) for adder in ADDERS],
 )
-def test_a_chord_waits_for_the_parts_that_a_full_cache_could_not_add(
-    worker, monkeypatch, refused, action
-):
-    """The worker waits for room, for these as for all of a chord's other writes."""
+def test_a_worker_waits_for_room_for_each_write_of_a_chord(worker, monkeypatch, refused, action):
     mail = worker.queue("mail")
     mail.purge()
     with refusing(monkeypatch, refused) as make_room:

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 from celery.app.task import Context
 
-from coterie.clients.contrib.celery.results import additions
+from coterie.clients.contrib.celery.migration import additions
 
 from support.releases import Installation
 
