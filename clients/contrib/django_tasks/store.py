@@ -37,6 +37,7 @@ class Store:
 
     def __init__(self, site: Site, ttl_s: float) -> None:
         self._cache = site.result_cache(RESULTS)
+        self._reader = site.client.cache(self._cache.name)  # Only a write creates the cache.
         self._earlier = EarlierResults(site.cache(RESULTS))
         self._site = site
         self.ttl_s = ttl_s
@@ -44,11 +45,11 @@ class Store:
     def read(self, task_id: str) -> Record | None:
         if not self.ttl_s:
             return None
-        stored = _decode(self._cache.get(key(task_id)))
+        stored = _decode(self._reader.get(key(task_id)))
         if stored is not None and stored.status == "SUCCESSFUL":
             return stored
         earlier = self._earlier.get(key(task_id))
-        return _decode(earlier or self._cache.get(key(task_id)))
+        return _decode(earlier or self._reader.get(key(task_id)))
 
     def delete(self, task_id: str) -> None:
         if self.ttl_s:
@@ -106,7 +107,7 @@ class Store:
             self._cas(stored, version)
 
     def note(self, task_id: str) -> str:
-        found = self._cache.get(key(task_id, "note")) if ids.may_have_row(task_id) else None
+        found = self._reader.get(key(task_id, "note")) if ids.may_have_row(task_id) else None
         return str(found.decode()) if found else ""
 
     def add_note(self, task_id: str, note: str, delay_s: float) -> str:

@@ -501,6 +501,14 @@ def test_groups_take_turns_and_the_worker_sets_their_limits(project):
     project.run(program, GROUP_CONCURRENCY=2, MAX_RATE={"default": "10000/s", "mail": "1/h"})
 
 
+def test_reading_a_result_creates_no_cache(project):
+    project.run("""
+        result = note.enqueue()
+        assert latest(result).status == "READY"
+        assert not backend.site.client.cache(backend.results.name).delete_settings()
+    """)
+
+
 def test_a_removed_limit_returns_to_its_default(project):
     program = """
         work()
