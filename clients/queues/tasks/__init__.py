@@ -1,0 +1,1 @@
+"""Reads the tasks of Celery, Dramatiq, taskiq and `django.tasks`, without those frameworks."""

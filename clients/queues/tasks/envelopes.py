@@ -1,0 +1,94 @@
+"""Decodes the task in a message's body.
+
+| Framework | Its envelope |
+|---|---|
+| Celery | kombu's, or the stub of a large message. Protocol 1 has the task in a second body |
+| Dramatiq, taskiq | A mapping in JSON or MessagePack |
+| `django.tasks` | A record in JSON |
+
+Nodes run this on any user's bytes. So it never unpickles or decompresses, and its work is in
+proportion to the body's size.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ....protocols.queue.messages import SCHEDULE_HEADER
+from . import calls, django_ids
+
+_MESSAGEPACK_MAPS = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
+"""The first bytes of a mapping."""
+
+
+class Task(NamedTuple):
+    """A task of Celery, Dramatiq, taskiq or `django.tasks`, with its framework's `id` and `key`.
+    `call` is a short text such as `tasks.sync_crm('acme')`."""
+
+    framework: str
+    id: str
+    key: str | None
+    name: str
+    call: str
+
+
+def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) -> Task | None:
+    """Return a message's task, or None if its body is none that can be read safely."""
+    schedule = headers.get(SCHEDULE_HEADER)
+    match _load(body):
+        case {"headers": {"task": str(name), "id": str(task_id)} as fields}:
+            arguments = calls.from_reprs(fields.get("argsrepr"), fields.get("kwargsrepr"))
+            return _task("celery", task_id, fields, name, arguments)
+        case {"headers": dict(fields), "body": str(inner), "content-type": str(content_type)}:
+            return _celery_protocol_1(fields, inner, content_type)
+        case {"actor_name": str(name), "message_id": str(task_id), "options": fields} as call:
+            return _task("dramatiq", task_id, fields, name, _arguments(call))
+        case {"task_name": str(name), "task_id": str(task_id), "labels": fields} as call:
+            return _task("taskiq", task_id, fields, name, _arguments(call))
+        case {"path": str(name), "id": str(task_id), "queue_name": str(queue), "args": _} as call:
+            if schedule and not call.get("times"):
+                task_id = django_ids.id_of_run(queue, schedule, enqueued_at)
+            fields = {"coterie_key": call.get("key")}
+            return _task("django", task_id, fields, name, _arguments(call))
+    return None
+
+
+def _load(body: bytes) -> object:
+    """The frameworks write NaN and lone surrogates, which only `json` reads."""
+    try:
+        if body[:1] == b"{":
+            return json.loads(body)
+        if body and body[0] in _MESSAGEPACK_MAPS:
+            return msgspec.msgpack.decode(body)
+    except (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
+        pass
+    return None
+
+
+def _celery_protocol_1(headers: dict[str, Any], inner: str, content_type: str) -> Task | None:
+    if content_type not in ("application/json", "application/x-msgpack"):
+        return None
+    try:
+        body = base64.b64decode(inner)
+    except ValueError:
+        return None
+    match _load(body):
+        case {"task": str(name), "id": str(task_id)} as call:
+            return _task("celery", task_id, headers, name, _arguments(call))
+    return None
+
+
+def _arguments(call: Mapping[str, object]) -> str:
+    return calls.from_values(call.get("args"), call.get("kwargs"))
+
+
+def _task(framework: str, task_id: str, options: object, name: str, arguments: str) -> Task:
+    key = options.get("coterie_key") if isinstance(options, dict) else None
+    shown_key = calls.text(key) if key and isinstance(key, str) else None
+    name = calls.text(name)
+    return Task(framework, calls.text(task_id), shown_key, name, f"{name}({arguments})")
