@@ -178,6 +178,7 @@ class AsyncClient:
         dead_retention: Duration | None = None,
         group_concurrency: int = 1,
         group_order: bool = True,
+        group_rate: str | None = None,
         max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,

@@ -178,6 +178,7 @@ class KeyExists(CoterieError):
 
     @property
     def id(self) -> str:
+        """The id of the message that waits."""
         return self.detail[0]
 
 

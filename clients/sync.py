@@ -256,6 +256,7 @@ class Client:
         dead_retention: Duration | None = None,
         group_concurrency: int = 1,
         group_order: bool = True,
+        group_rate: str | None = None,
         max_rate: str | None = None,
         defaults: Mapping[str, Any] | None = None,
         codec: Codec = None,
@@ -280,6 +281,7 @@ class Client:
             group_concurrency: How many messages of one group may be leased at once.
             group_order: With a `group_concurrency` of 1, a message that waits for a retry holds up
                 the rest of its group. False lets the others go on.
+            group_rate: How many messages of one group all workers together may get, such as "5/s".
             max_rate: How many messages all workers together may get, such as "20/s" or "100/15m".
             defaults: A library's own defaults, by setting. Each applies only while no program has
                 passed that setting.

@@ -194,6 +194,24 @@ def why(name: str, interval: float, as_json: bool) -> None:
 @queue.command()
 @endpoints_option
 @click.argument("name")
+@click.option("-n", "--count", type=Count(min=1), default=10, help="Number of groups.")
+@click.option("--group", help="Show only this group.")
+@json_option("Print a JSON list.")
+def groups(name: str, count: int, group: str | None, as_json: bool) -> None:
+    """List the groups of the queue NAME that have the most waiting jobs, and what limits each."""
+    from .queue_report import echo_backlogs
+
+    with existing(name) as found:
+        largest = found.groups(count, group=group)
+    if as_json:
+        echo_json([one._asdict() for one in largest])
+    else:
+        echo_backlogs(largest)
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
 @json_option("Print a JSON object.")
 def stats(name: str, as_json: bool) -> None:
     """Show the counters and settings of the queue NAME. Exits 1 if it does not exist."""
@@ -266,6 +284,12 @@ def _count(text: str) -> int:
     type=click.BOOL,
     metavar="yes|no",
     help="Whether a job that waits for a retry holds up its group.",
+)
+@click.option(
+    "--group-rate",
+    type=Limit(str),
+    metavar="RATE",
+    help="Limit on deliveries from one group, such as 5/s.",
 )
 @click.option(
     "--max-rate",

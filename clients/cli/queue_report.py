@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from ..queues.diagnosis import duration
-from ..queues.report import QueueReport, Worker, describe_failure
-from ..queues.views import PeekedMessage
+from ..queues.report import Backlog, QueueReport, Worker, describe_failure
+from ..queues.views import GroupBacklog, PeekedMessage
 from .common import escaped, table
 
 
@@ -40,6 +40,9 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
             for j in report.jobs
         ],
     )
+    if report.backlogs:
+        click.echo("\nLargest groups")
+        echo_backlogs(report.backlogs)
     _section(
         "Blocked groups",
         ("GROUP", "WAITING", "BEHIND", "STATE", "AGE", "WORKER"),
@@ -47,6 +50,14 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
     )
     causes = [(one.count, one.cause) for one in report.dead_causes]
     _section("Dead letters by cause", ("COUNT", "CAUSE"), causes)
+
+
+def echo_backlogs(groups: Sequence[Backlog | GroupBacklog]) -> None:
+    rows = [
+        (one.name, str(one.waiting), str(one.running), duration(one.oldest), one.limit or "-")
+        for one in groups
+    ]
+    table(("GROUP", "WAITING", "RUNNING", "OLDEST", "LIMIT"), rows)
 
 
 def echo_failures(title: str, messages: Sequence[PeekedMessage]) -> None:

@@ -57,7 +57,7 @@ TRANSACTION = {**_named("lock lock_all commit abort"), "__exit__": "end", "__aex
 QUEUE = _named(
     "ack_many join qsize empty full configure pause resume peek dead_letters purge redrive stats "
     "delete retrying dead_causes discard find delayed cancel reschedule schedule schedules "
-    "unschedule"
+    "unschedule groups"
 )
 CACHE = _named(
     "get get_with_meta get_many set set_many add cas incr touch delete delete_many size clear "

@@ -451,7 +451,7 @@ class AsyncMessage(BaseMessage):
         """Whether a job that has waited in this program may still start.
 
         It may not if its queue is paused, its lease is lost, it was cancelled or replaced, or it
-        would exceed the queue's `max_rate`. Then `release` the message.
+        would exceed one of its rates. Then `release` the message.
         Without `wait`, the result is also False if only the cluster could tell.
         """
         if self._lease.receipt.settled or self._is_marked():

@@ -36,6 +36,8 @@ from ...protocols.queue.messages import (
     FindMessages,
     FoundMessages,
     GetStats,
+    GroupList,
+    ListGroups,
     ListSchedules,
     Peek,
     Peeked,
@@ -108,7 +110,7 @@ from .requests import (
 from .schedules import Schedule, describe_schedule, schedule_row
 from .selection import parse_after, parse_id, selection
 from .sharing import join_put, leave_put
-from .views import PeekedMessage, peeked, stats_dict
+from .views import GroupBacklog, PeekedMessage, group_backlog, peeked, stats_dict
 
 PEEK_MAX, PEEK_BYTES = 1_000, 1 << 20
 REDRIVE_MAX = 1_000
@@ -789,13 +791,27 @@ class AsyncQueue(Named):
                 await message._refuse_as_noted()
         await self._channel.run(partial(ack_all, self._channel.driver, messages))
 
+    async def groups(self, n: int = 10, *, group: str | None = None) -> list[GroupBacklog]:
+        """Return up to `n` groups, those with the most waiting jobs first. With `group`, return
+        only that one. A group that has no ready or running job is left out.
+
+        ```python
+        for tenant in queue.groups(5):
+            print(tenant.name, tenant.waiting, tenant.running, tenant.oldest)
+        ```
+        """
+        named = "" if group is None else selection("groups", None, None, group)[2]
+        query = ListGroups(self.name, _peek_count(n), named)
+        found: GroupList = await self._request(query, GroupList, GroupList(()))
+        return list(map(group_backlog, found.groups))
+
     async def stats(self) -> dict[str, Any]:
         """Return the queue's counts, its partition and its `settings`.
 
         - `ready`, `delayed`, `leased`, `dead`: The messages in each state.
         - `oldest`: The seconds for which the oldest ready message has waited, since its put, its
           redrive or the end of its delay.
-        - `held`: Ready messages that wait for an earlier message of their group or for memory, or
+        - `held`: Ready messages that wait for their group's limits or for memory, or
           whose body is `unreadable`.
         - `retrying`: Ready or delayed messages that have been delivered before.
         - `running`, `longest`: How many leased messages a program's code has, and for how many
@@ -826,6 +842,7 @@ class AsyncQueue(Named):
                 idle=0,
                 group_concurrency=values["group_concurrency"],
                 group_order=values["group_order"],
+                group_rate=values["group_rate"],
                 max_rate=values["max_rate"],
             )
         return {**stats_dict(status), **await self._location()}
@@ -1143,5 +1160,6 @@ class Queue:
     purge = blocking(AsyncQueue.purge)
     redrive = blocking(AsyncQueue.redrive)
     ack_many = blocking(AsyncQueue.ack_many)
+    groups = blocking(AsyncQueue.groups)
     stats = blocking(AsyncQueue.stats)
     delete = blocking(AsyncQueue.delete)

@@ -10,7 +10,7 @@ from ...protocols.queue.messages import LAST_POSITION, Activity, GetActivity, Pe
 from ..errors import Busy
 from .diagnosis import Diagnosis, diagnose
 from .queue import AsyncQueue
-from .views import PeekedMessage
+from .views import PeekedMessage, group_backlog
 
 
 class Worker(msgspec.Struct):
@@ -43,6 +43,16 @@ class BlockedGroup(msgspec.Struct):
     worker: str
 
 
+class Backlog(msgspec.Struct):
+    """A group's ready and running jobs, the age of the oldest, and the setting that binds them."""
+
+    name: str
+    waiting: int
+    running: int
+    oldest: float
+    limit: str | None
+
+
 class DeadCause(msgspec.Struct):
     cause: str
     count: int
@@ -59,6 +69,7 @@ class QueueReport(msgspec.Struct):
     groups: list[BlockedGroup] = []
     dead_causes: list[DeadCause] = []
     outcomes_unknown: bool = False
+    backlogs: list[Backlog] = []
 
 
 async def read_report(queue: AsyncQueue) -> QueueReport:
@@ -82,6 +93,7 @@ async def read_report(queue: AsyncQueue) -> QueueReport:
         ],
         dead_causes=[DeadCause(*pair) for pair in causes.items()],
         outcomes_unknown=bool(activity.stats.outcomes_unknown),
+        backlogs=[Backlog(*group_backlog(row)) for row in activity.backlogs],
     )
 
 

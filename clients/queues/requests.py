@@ -112,8 +112,8 @@ def field_of(setting: str) -> str:
 
 
 def _setting(name: str, value: Any) -> Any:
-    if name == "max_rate":
-        return _rate(value)
+    if name in ("max_rate", "group_rate"):
+        return _rate(name, value)
     if name == "group_order":
         return check_flag(name, value)
     if name == "visibility":
@@ -133,17 +133,17 @@ def _setting(name: str, value: Any) -> Any:
     return retention_us
 
 
-def _rate(value: Any) -> str:
+def _rate(name: str, value: Any) -> str:
     if value is None:
         return ""
     if not isinstance(value, str):
-        raise TypeError(f"max_rate must be a string such as '20/s', or None; not {value!r:.100}")
+        raise TypeError(f"{name} must be a string such as '20/s', or None; not {value!r:.100}")
     if value.rstrip().endswith("M"):
         raise ValueError(f"the 'M' of {value!r:.100} could be minutes or months; use 'm' or 'd'")
     rate = _UNIT.sub(lambda unit: unit[0][0], value.replace(" ", "").lower())
     if not is_valid_rate(rate):
         raise ValueError(
-            "max_rate must be a whole number for a period in s, m, h or d, such as '20/s' or "
+            f"{name} must be a whole number for a period in s, m, h or d, such as '20/s' or "
             f"'100/15m'; not {value!r:.100}"
         )
     return rate
@@ -222,7 +222,7 @@ def check_delay(what: str, duration: Duration) -> float:
             f"{what} must be a number of seconds from 0 to 100 years, not {duration!r}"
         )
     is_number = seconds > SECONDS_MAX and not isinstance(duration, timedelta | str)
-    if is_number and abs(seconds - time.time()) < SECONDS_MAX:
+    if is_number and abs(seconds - time.time()) < 10 * SECONDS_MAX:
         raise ValueError(
             f"{what}={duration!r} looks like a Unix time; give the seconds from now, or use at="
         )

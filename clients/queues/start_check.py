@@ -2,7 +2,7 @@
 
 Meanwhile its queue may have been paused, or its lease may have ended while the process stalled.
 A job that has only just arrived needs no request, so a worker of short jobs asks little.
-Jobs that have waited together must also not start faster than the queue's `max_rate`.
+Jobs that have waited together must also not start faster than the queue's rates allow.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class StartCheck(ClientState):
         self._mutex = threading.Lock()
 
     def keeps_pace(self, lease: Lease) -> bool:
-        """Count the job's start, or return False if that would exceed the queue's `max_rate`."""
+        """Count the job's start, or return False if that would exceed one of the queue's rates."""
         if (known := lease.queue.pace) is None:
             return True
         name, receipt, now = lease.queue.name, lease.receipt, self._now()
@@ -59,8 +59,8 @@ class StartCheck(ClientState):
             if len(self._paces) >= QUEUES_MAX and name not in self._paces:
                 self._paces.clear()
             if name not in self._paces or self._paces[name][0] is not known:
-                self._paces[name] = known, StartPace(known.interval_s)
-            if not self._paces[name][1].admit(now):
+                self._paces[name] = known, StartPace(known.interval_s, known.group_interval_s)
+            if not self._paces[name][1].admit(now, lease.delivery.group):
                 return False
         receipt.admitted_at = now
         return True

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.placement.messages import DescribeRing, Ring
 from ...protocols.queue.messages import (
+    Backlog,
     GetStats,
     PeekedRow,
     QueueStats,
@@ -76,6 +77,27 @@ class PeekedMessage(_PeekedFields):
     _due_us: int = 0
 
 
+class GroupBacklog(NamedTuple):
+    """What one group has in its queue.
+
+    - `waiting`: Its ready jobs. Delayed ones are not counted.
+    - `running`: Its leased jobs.
+    - `oldest`: The seconds for which the first of the `waiting` jobs has been ready.
+    - `limit`: The setting that holds them back: "group_concurrency", "group_rate" or "group_order".
+      It is None if they wait like any other job, for a worker or the queue's `max_rate`.
+    """
+
+    name: str
+    waiting: int
+    running: int
+    oldest: float
+    limit: str | None
+
+
+def group_backlog(row: Backlog) -> GroupBacklog:
+    return GroupBacklog(row.name, row.waiting, row.running, row.oldest_us / 1e6, row.limit or None)
+
+
 def decoded(body: bytes, loads: Loads | None) -> Any:
     """Decode a listed body. A malformed one stays bytes, so that the listing still works."""
     try:
@@ -141,6 +163,7 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
             **settings_dict(status.settings, status.dead_retention_us),
             "group_concurrency": status.group_concurrency,
             "group_order": status.group_order,
+            "group_rate": status.group_rate or None,
             "max_rate": status.max_rate or None,
         },
         "configured": [name for name, field in FIELDS.items() if field in status.configured],

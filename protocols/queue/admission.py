@@ -46,6 +46,7 @@ from .messages import (
     FindMessages,
     GetActivity,
     GetStats,
+    ListGroups,
     ListSchedules,
     ParkConsumers,
     Peek,
@@ -116,7 +117,7 @@ _SELECTION = Failure(
 _STATE = Failure(Code.MALFORMED, "a state is ready, delayed, retrying or dead")
 _RETRY = Failure(Code.MALFORMED, "a retry changes only the body, the headers and the delay")
 _CONCURRENCY = Failure(Code.MALFORMED, "group_concurrency is 1 or more")
-_RATE = Failure(Code.MALFORMED, "max_rate is a count for a period, such as 20/s or 100/15m")
+_RATE = Failure(Code.MALFORMED, "a rate is a count for a period, such as 20/s or 100/15m")
 _TIMES = Failure(
     Code.MALFORMED, "a schedule has either a cron expression, or an interval from 0.1 s to 366 days"
 )
@@ -201,7 +202,7 @@ def _retention(dead_retention_us: int | None) -> Failure | None:
 def _some_settings(some: SomeSettings) -> Failure | None:
     if some.group_concurrency is not None and not 1 <= some.group_concurrency <= COUNT_MAX:
         return _CONCURRENCY
-    if some.max_rate and not is_valid_rate(some.max_rate):
+    if not all(map(is_valid_rate, filter(None, (some.max_rate, some.group_rate)))):
         return _RATE
     settings, dead_retention_us = with_values(QueueSettings(), values_of(some))
     return _settings(settings) or _retention(dead_retention_us)
@@ -378,6 +379,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     PeekMatches: _peek_matches,
     Retry: _retry,
     GetActivity: _queue,
+    ListGroups: _queue,
     ReportBusy: _queue,
     GetStats: _check_get_stats,
 }

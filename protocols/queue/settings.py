@@ -48,6 +48,7 @@ DEFAULTS = all_values(QueueSettings(), 0) | {
     "group_concurrency": 1,
     "max_rate": "",
     "group_order": True,
+    "group_rate": "",
 }
 
 

@@ -39,7 +39,7 @@ def _waiting(finder: Finder, change: Edit) -> list[str]:
     if change.id in plan.enqueued and finder.is_uncommitted(change.id):
         return [change.id]
     if located := finder.message_of(change.id):
-        is_waiting = located.message.state in WAITING and plan.applied_to(located.record)
+        is_waiting = located.message.state in WAITING and bool(plan.applied_to(located.record))
     else:  # The row of a task that has finished may still exist.
         is_waiting = change.id in plan.enqueued and not finder.store.read(change.id)
     return [change.id] if is_waiting else []

@@ -354,7 +354,9 @@ class FlowControl:
             self._change(stream, Event.LOSS)
             return
         stream.queue.takeable = notification.takeable
-        stream.queue.pace = paced_at(stream.queue.pace, notification.interval_ns / 1e9)
+        stream.queue.pace = paced_at(
+            stream.queue.pace, notification.interval_ns / 1e9, notification.group_interval_ns / 1e9
+        )
         if notification.no_prefetch:  # Credit for it would put off the request for each message.
             stream.stop_prefetch()
         if new := [one for one in notification.deliveries if one.token > stream.known_token]:

@@ -31,5 +31,5 @@ def _as_arguments(some: Values, names: Iterable[str]) -> str:
     keywords: dict[str, Any] = settings_dict(*with_values(DEFAULT_SETTINGS, values))
     keywords["group_concurrency"] = values["group_concurrency"]
     keywords["group_order"] = values["group_order"]
-    keywords["max_rate"] = values["max_rate"] or None
+    keywords |= {name: values[name] or None for name in ("group_rate", "max_rate")}
     return ", ".join(f"{name}={keywords[name]!r}" for name in names)

@@ -207,7 +207,7 @@ class Receivers:
                 lease = stream.buffer.popleft()
             except IndexError:
                 break
-            if lease.ttl_at > now and (pace is None or pace.admit(now)):
+            if lease.ttl_at > now and (pace is None or pace.admit(now, lease.delivery.group)):
                 leases.append(lease)
             else:
                 self._automatic.release(lease.receipt)

@@ -65,7 +65,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `takeable`: the leader's estimate of what a `Take` can get, plus this client's puts since.
       None: it gets nothing. `takes`: how many are in flight.
     - `client`: the id of the core that this belongs to.
-    - `pace`: of the messages that are handed over, if the queue has a `max_rate`.
+    - `pace`: of the messages that are handed over, if the queue has a rate.
     """
 
     name: str
@@ -152,6 +152,7 @@ FIELDS = {
     "group_concurrency": "group_concurrency",
     "max_rate": "max_rate",
     "group_order": "group_order",
+    "group_rate": "group_rate",
 }
 """The field of `SomeSettings` for each keyword of `Client.queue`."""
 
@@ -169,6 +170,7 @@ class FullSettings(QueueSettings, frozen=True):
     group_concurrency: int = 1
     max_rate: str = ""
     group_order: bool = True
+    group_rate: str = ""
 
     @classmethod
     def of(cls, defaults: Defaults) -> FullSettings:
@@ -292,7 +294,7 @@ class Receipt(msgspec.Struct, eq=False):
     - `extended_until`: the lease lasts at least until then, by the last confirmed extension.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
-    - `admitted_at`: when `may_start` last counted it towards the queue's `max_rate`.
+    - `admitted_at`: when `may_start` last counted it towards the queue's rates.
     - `refusal`: a call of `nack`, `reject` or `release` that nobody has awaited yet.
     """
 

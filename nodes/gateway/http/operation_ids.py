@@ -57,6 +57,7 @@ OPERATION_IDS = {
     "POST /api/queue/cancel": "cancelMessages",
     "POST /api/queue/reschedule": "rescheduleMessages",
     "POST /api/queue/schedule": "putSchedule",
+    "GET /api/queue/groups": "listGroups",
     "GET /api/queue/schedules": "listSchedules",
     "POST /api/queue/unschedule": "deleteSchedule",
     "GET /api/caches": "searchCaches",

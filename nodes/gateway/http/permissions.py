@@ -62,6 +62,7 @@ PERMISSIONS = {
     "/api/queue/cancel": RULES,
     "/api/queue/reschedule": RULES,
     "/api/queue/schedule": RULES,
+    "/api/queue/groups": RULES,
     "/api/queue/schedules": RULES,
     "/api/queue/unschedule": RULES,
     "/api/cache/line": RULES,

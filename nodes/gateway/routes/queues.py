@@ -183,6 +183,7 @@ class QueueSettings(msgspec.Struct):
     dead_retention: float | None
     group_concurrency: int
     group_order: bool
+    group_rate: str | None
     max_rate: str | None
 
 

@@ -56,6 +56,7 @@ def free_all(store: MessageStore) -> Iterator[None]:
     return _chain((
         store.causes.free_live(),
         _take_names(store, keep=()),
+        store.paces.free(),
         free_ready(store),
         _leases(store),
         free_dead(store),

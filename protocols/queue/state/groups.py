@@ -23,6 +23,9 @@ PACKED_MEMBERS_MAX = 8
 MEMBER_BYTES = 18
 """Measured memory of a member of a group that is not packed."""
 
+SIZE_BYTES = 18
+"""Measured memory of an entry in the index by size."""
+
 DELAYED_BIT = 1 << 63
 """Set in the position of a delayed member, so that those come after the ready ones."""
 
@@ -72,7 +75,15 @@ class Group(msgspec.Struct, gc=False):
 class Groups:
     """Only a group from `open`, `join` or `leave` may be changed, and only until `pack`."""
 
-    __slots__ = ("_by_behind", "_open", "_packed", "_partly_delayed", "_turns", "_usage")
+    __slots__ = (
+        "_by_behind",
+        "_by_size",
+        "_open",
+        "_packed",
+        "_partly_delayed",
+        "_turns",
+        "_usage",
+    )
 
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
@@ -83,6 +94,8 @@ class Groups:
         self._partly_delayed = PackedNames(usage)
         self._by_behind: dict[int, int] = {}
         """How many groups have each `behind`. A new `group_concurrency` need not visit them."""
+        self._by_size = SortedPairs("QQ")
+        """Each group that has ready members, the largest first, with the id of the first."""
 
     def __iter__(self) -> Iterator[str]:
         return chain(self._open, self._packed)
@@ -105,7 +118,10 @@ class Groups:
     def join(self, record: Record, *, is_delayed: bool) -> Group:
         name = record.row.group
         group = self.open(name) or self._add(name, Group(SortedPairs("QQ")))
+        before = _size_key(group, group.ready)
         group.members.add(record.position + is_delayed * DELAYED_BIT, record.id)
+        if not is_delayed:
+            self._resize(before, _size_key(group, group.ready + 1))
         if _is_alone_of_its_kind(group, is_delayed, group.ready + (not is_delayed)):
             self._partly_delayed.add(name)
         self._usage.add_fixed(MEMBER_BYTES)
@@ -117,12 +133,31 @@ class Groups:
         assert group is not None, name
         if _is_alone_of_its_kind(group, is_delayed, group.ready):
             self._partly_delayed.pop(name)
+        before = _size_key(group, group.ready)
         group.members.remove(record.position + is_delayed * DELAYED_BIT, record.id)
+        if not is_delayed:
+            self._resize(before, _size_key(group, group.ready - 1))
         self._usage.add_fixed(-MEMBER_BYTES)
         if not group.members.count:
             self._turns -= group.turn > 0
             self._remove(name)
         return group
+
+    def _resize(self, before: tuple[int, int] | None, after: tuple[int, int] | None) -> None:
+        if after is not None:
+            self._by_size.add(*after)
+        if before is not None:
+            self._by_size.remove(*before)
+        if before is None or after is None:
+            self._usage.add_fixed(SIZE_BYTES if before is None else -SIZE_BYTES)
+
+    @property
+    def has_ready(self) -> bool:
+        return self._by_size.count > 0
+
+    def by_size(self) -> Iterator[int]:
+        """Yield the first ready member of each group, for those with the most of them first."""
+        return (first for _, first in self._by_size)
 
     def set_turn(self, group: Group, turn: int) -> None:
         self._turns += (turn > 0) - (group.turn > 0)
@@ -159,6 +194,7 @@ class Groups:
 
     def free(self) -> Iterator[None]:
         """The steps that free groups that are no longer used."""
+        self._usage.add_fixed(-SIZE_BYTES * self._by_size.count)
         while self._open:
             for _ in range(min(STEP, len(self._open))):
                 self._usage.add_fixed(-_memory(*self._open.popitem()))
@@ -172,6 +208,9 @@ class Groups:
         mixed = [name for name in self if 0 < self[name].ready < self[name].members.count]
         assert self.partly_delayed() == sorted(mixed)
         assert self._by_behind == Counter(filter(None, (self[name].behind for name in self)))
+        sizes = [_size_key(self[name], self[name].ready) for name in self]
+        assert list(self._by_size) == sorted(filter(None, sizes))
+        usage.add_fixed(SIZE_BYTES * self._by_size.count)
         usage.add_fixed(sum(_memory(name, group) for name, group in self._open.items()))
         self._packed.recount(usage)
         self._partly_delayed.recount(usage)
@@ -185,6 +224,10 @@ class Groups:
         self._usage.add_fixed(-_memory(name, self._open.pop(name)))
         if not self._open:
             self._open.clear()  # an emptied dict keeps its table
+
+
+def _size_key(group: Group, ready: int) -> tuple[int, int] | None:
+    return (DELAYED_BIT - ready, group.members.first[1]) if ready else None
 
 
 def _is_alone_of_its_kind(group: Group, is_delayed: bool, ready: int) -> bool:

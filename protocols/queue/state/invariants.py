@@ -37,8 +37,14 @@ def check_store(store: MessageStore) -> None:
     for file, blocks in store.aside.files.items():
         assert blocks and blocks.keys() <= set(store.shared.unreadable[file])
     offered = [record for record in offered if record.id not in aside]
-    for order, has_groups in ((store.order, False), (store.heads, True)):
-        ranked = [h for h in offered if not h.suspicion and bool(h.row.group) == has_groups]
+    throttled = [record for record in offered if record.row.group in store.paces.throttled]
+    offered = [record for record in offered if record.row.group not in store.paces.throttled]
+    store.paces.check()
+    for order, ranked in (
+        (store.order, [h for h in offered if not (h.suspicion or h.row.group)]),
+        (store.heads, [h for h in offered if not h.suspicion and h.row.group]),
+        (store.throttled_heads, throttled),
+    ):
         ranks = [(max(h.rank, rank(h.row.priority, turn_of(store, h))), h.id) for h in ranked]
         assert [(level << 64 | place, one) for level, place, one in order] == sorted(ranks)
     assert store.names.keys.keys() <= {*fresh, *ready, *later, *store.leased}
@@ -90,7 +96,7 @@ def _check_groups(
             first = min(eligible, key=attrgetter("position", "id"))
             if first.id in ready:
                 offered.append(first)
-                further += min(free, len(due)) - 1
+                further += 0 if name in store.paces.throttled else min(free, len(due)) - 1
             else:
                 behind_delay += len(due)
     assert (store.behind_delay, store.further) == (behind_delay, further)
@@ -101,7 +107,7 @@ def check_unused() -> None:
     assert not (UNUSED.records or UNUSED.pairs or UNUSED.schedule.entries or UNUSED.order)
     assert not (UNUSED.suspects or list(UNUSED.groups) or UNUSED.aside.files)
     assert not (UNUSED.causes.live or UNUSED.causes.dead or UNUSED.names or UNUSED.marked)
-    assert not UNUSED.group_delays.memory
+    assert not (UNUSED.group_delays.memory or UNUSED.paces.groups or UNUSED.paces.rate)
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
@@ -121,6 +127,8 @@ def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) ->
     retained = [q.store for q in queues if q.store.dead and q.store.dead_retention_us]
     timers = dict(shared.retention.due(1 << 62, 1 << 62))
     assert timers == {next(iter(store.dead)): store for store in retained}
+    paced = Counter(paces for _, paces in shared.paces.due(1 << 62, 1 << 62))
+    assert paced == Counter(queue.store.paces for queue in queues if queue.store.paces.groups)
     names = [name for _, name in shared.dedup.due(1 << 62, 1 << 62)]
     assert len(names) == len(dict.fromkeys(names)) or garbage
     assert all(queue.name in names for queue in queues if queue.dedup.entries)
@@ -170,7 +178,7 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
     live = chain(store.waiting.values(), store.delayed.values(), store.leased.values())
     store.names.recount(usage, live)
     store.dead_names.recount(usage, store.dead.values())
-    usage.add_fixed(store.group_delays.memory)
+    usage.add_fixed(store.group_delays.memory + store.paces.memory)
     for record in store.records():
         usage.add_record(record)
     usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))

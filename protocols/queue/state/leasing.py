@@ -137,3 +137,5 @@ def _lease_record(
         record.is_apart,
     )
     store.lease_waiting(record, leased, token if group and moment.supports(rules.TURNS) else 0)
+    if group and store.paces.rate:
+        turns.set_pace(store, group, *store.paces.after_lease(group, moment.time_us))

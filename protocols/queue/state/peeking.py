@@ -182,7 +182,7 @@ def _dead(store: MessageStore, query: Peek) -> Iterator[Record]:
 
 
 def _next(store: MessageStore, moment: Moment) -> Iterator[Record]:
-    """Yield the available messages in delivery order."""
+    """Yield the available messages in delivery order, and then each throttled group's first."""
     ranked = islice(_in_turn(store, moment), PEEK_SCAN_MAX)
     return (record for record in ranked if not record.is_overdue(moment))
 
@@ -207,3 +207,4 @@ def _in_turn(store: MessageStore, moment: Moment) -> Iterator[Record]:
         if kind == turns.UNGROUPED and moment.supports(features.WHOLE_JOBS):
             own_turns[rank >> 64] = turns.ID_MASK
         firsts[kind] = next(kinds[kind], _END)
+    yield from map(itemgetter(1), live(store.throttled_heads))

@@ -106,6 +106,13 @@ class Queue:
         set_group_rules(self.store, values["group_concurrency"], values["group_order"])
         if (rate := values["max_rate"]) != self.max_rate:
             self.pace = Pace(rate) if rate else None
+        if (rate := values["group_rate"]) != self.store.paces.rate:
+            self.store.own_paces().set_rate(rate)
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether a rate limits when its jobs start. Then none may be prefetched."""
+        return self.pace is not None or bool(self.store.paces.rate)
 
     @property
     def max_rate(self) -> str:
@@ -227,6 +234,7 @@ class Queue:
             group_concurrency=store.group_concurrency,
             group_order=store.group_order,
             max_rate=self.max_rate,
+            group_rate=store.paces.rate,
             schedules=len(self.schedule_names),
             schedule_failure=self.schedules.first_failure() if self.schedules else "",
         )

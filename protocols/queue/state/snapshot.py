@@ -19,6 +19,7 @@ from ...replica.body_files import BodyFile
 from ..messages import QueueSettings, ScheduleRow
 from ..settings import Sources
 from .causes import Cause
+from .group_paces import Paced
 from .outcomes import Failures
 from .packed.pages import PagedMap
 from .queue import Queue
@@ -177,6 +178,12 @@ class UngroupedTurnsPart(msgspec.Struct, array_like=True, frozen=True, gc=False,
     turns: dict[int, int]
 
 
+class GroupPacesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
+    """Groups, each with its `planned_ns` and whether it is throttled. It precedes the records."""
+
+    groups: list[tuple[str, int, bool]]
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -199,6 +206,7 @@ Part: TypeAlias = (
     | PlanPart
     | MarkPart
     | UngroupedTurnsPart
+    | GroupPacesPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -225,6 +233,8 @@ class Copy(msgspec.Struct, gc=False):
     schedule_failures: dict[str, str]
     marked: list[tuple[int, bool]]
     ungrouped_turns: Mapping[int, int]
+    paced: dict[str, Paced]
+    throttled: dict[str, None]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -264,6 +274,8 @@ def _copy(queue: Queue) -> Copy:
         keys=chain(store.names.keys.capture(), store.dead_names.keys.capture()),
         marked=list(store.marked.items()),
         ungrouped_turns=store.turns,
+        paced=store.paces.groups.copy(),
+        throttled=store.paces.throttled.copy(),
         turns=store.groups.capture_turns(),
         pace=PacePart(queue.pace.next_ns) if queue.pace else None,
         schedules=list(queue.schedules.by_name.values()) if queue.schedules else (),
@@ -332,6 +344,7 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             chunks.add(SourcesPart(copy.sources))
         if copy.pace is not None:
             chunks.add(copy.pace)
+        yield from _group_paces(chunks, iter(copy.paced.items()), copy.throttled)
         for schedule in copy.schedules:
             yield from chunks.add_whole(SchedulePart(schedule), size(schedule.row))
             name = schedule.name
@@ -429,6 +442,14 @@ def _turns(chunks: _Chunks, turns: Iterator[tuple[str, int]]) -> Iterator[bytes]
     """The groups without a turn count too, so that a chunk takes a bounded time."""
     while some := list(islice(turns, PART_NAMES)):
         part = TurnsPart([(name, turn) for name, turn in some if turn])
+        yield from chunks.add_whole(part, sum([NAME_COST + len(name) for name, _ in some]))
+
+
+def _group_paces(
+    chunks: _Chunks, paced: Iterator[tuple[str, Paced]], throttled: dict[str, None]
+) -> Iterator[bytes]:
+    while some := list(islice(paced, PART_NAMES)):
+        part = GroupPacesPart([(name, one.planned_ns, name in throttled) for name, one in some])
         yield from chunks.add_whole(part, sum([NAME_COST + len(name) for name, _ in some]))
 
 
@@ -542,6 +563,9 @@ def _restore_messages(queue: Queue, part: Part) -> None:
     elif type(part) is PacePart:
         assert queue.pace is not None
         queue.pace.next_ns = part.next_ns
+    elif type(part) is GroupPacesPart:
+        for name, planned_ns, is_throttled in part.groups:
+            store.own_paces().set(name, Paced(planned_ns), is_throttled)
     elif type(part) is SchedulePart:
         queue.own_schedules().store(part.schedule)
     elif type(part) is PlanPart:

@@ -30,6 +30,7 @@ from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
 from .group_delays import GroupDelays
+from .group_paces import GroupPaces
 from .groups import Groups
 from .names import Names
 from .notes import NOTE_BIT, split
@@ -62,9 +63,9 @@ _EMPTY: Mapping[int, Any] = MappingProxyType({})
 class Shared(Totals):
     """The deadline indexes and totals that the queues of a partition share.
 
-    In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
-    real time, `delays` and `ttl` index the queues' schedules, and `retention` the first dead
-    letter of each queue that has a retention.
+    In log time, `due` indexes leases, `dedup` the queues that have `dedup_id`s to expire, and
+    `paces` those with a `group_rate`. In real time, `delays` and `ttl` index the queues' schedules,
+    and `retention` the first dead letter of each queue that has a retention.
     """
 
     def __init__(self) -> None:
@@ -74,6 +75,8 @@ class Shared(Totals):
         self.ttl: Deadlines[Schedule] = Deadlines()
         self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
+        self.paces: Deadlines[GroupPaces] = Deadlines()
+        self.paces_made = 0
         self.newly_marked: dict[str, list[int]] = {}
         """By queue: the messages that were marked since the plugin last looked."""
         self.keyed = KeyedResults()
@@ -108,6 +111,7 @@ class Unused:
         self.names = Names(usage)
         self.group_delays = GroupDelays("", Deadlines(), usage)
         self.marked: dict[int, bool] = {}
+        self.paces = GroupPaces("", 0, Deadlines(), usage)
 
 
 UNUSED = Unused()
@@ -120,9 +124,10 @@ class MessageStore:
         "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_names", "dead_order",
         "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "further",
         "group_concurrency", "group_delays", "group_order", "groups", "heads", "holders",
-        "in_flight", "is_ordered", "leased", "marked", "name", "names", "notes", "order", "pinned",
-        "pinned_bytes", "ready_times", "retrying", "returned", "running", "shared", "streams",
-        "suspects", "suspects_held", "ttls", "turns", "usage", "waiting",
+        "in_flight", "is_ordered", "leased", "marked", "name", "names", "notes", "order", "paces",
+        "pinned", "pinned_bytes", "ready_times", "retrying", "returned", "running", "shared",
+        "streams", "suspects", "suspects_held", "throttled_heads", "ttls", "turns", "usage",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
@@ -134,6 +139,7 @@ class MessageStore:
         self.group_concurrency = 1
         self.group_order = self.is_ordered = True
         """The setting, and whether a delayed member then holds up its group."""
+        self.paces = UNUSED.paces
         self.bytes = 0
         self.leased: dict[int, Record] = {}
         self.marked = UNUSED.marked
@@ -168,7 +174,7 @@ class MessageStore:
         """`delays` has only those of the messages without a group."""
         self.ready_times = UNUSED.pairs
         """When each waiting record was put or came due. `order` need not start with the oldest."""
-        self.order = self.heads = UNUSED.order
+        self.order = self.heads = self.throttled_heads = UNUSED.order
         self.turns: Mapping[int, int] = _EMPTY
         """By level of priority: the turn of the messages without a group."""
         self.suspects = UNUSED.suspects
@@ -224,7 +230,7 @@ class MessageStore:
         self.waiting = PagedMap(WAITING, self.usage)
         self.ttls = Schedule(self.name, self.shared.ttl)
         self.ready_times = SortedPairs("QB")
-        self.order, self.heads = Order(), Order()
+        self.order, self.heads, self.throttled_heads = Order(), Order(), Order()
         self.suspects = SortedKeys()
 
     def _build_delayed(self) -> None:
@@ -267,6 +273,13 @@ class MessageStore:
             self.groups = Groups(self.usage)
         return self.groups
 
+    def own_paces(self) -> GroupPaces:
+        if self.paces is UNUSED.paces:
+            shared = self.shared
+            shared.paces_made += 1
+            self.paces = GroupPaces(self.name, shared.paces_made, shared.paces, self.usage)
+        return self.paces
+
     def _own_group_delays(self) -> GroupDelays:
         if self.group_delays is UNUSED.group_delays:
             self.group_delays = GroupDelays(self.name, self.shared.delays, self.usage)
@@ -277,7 +290,7 @@ class MessageStore:
         if not self.waiting.count:
             self.waiting, self.ready_times = UNUSED.records, UNUSED.pairs
             self.ttls, self.order, self.suspects = UNUSED.schedule, UNUSED.order, UNUSED.suspects
-            self.heads = UNUSED.order
+            self.heads = self.throttled_heads = UNUSED.order
         if not self.delayed.count:
             self.delayed, self.delays = UNUSED.records, UNUSED.schedule
             self.group_delays = UNUSED.group_delays
@@ -757,7 +770,7 @@ class MessageStore:
     def oldest_offered(self) -> tuple[int, Record | None]:
         """The lowest position in `order` and its record, or the next suspect if that is older. Only
         each priority's first can be it."""
-        heads = self.order.heads() + self.heads.heads()
+        heads = self.order.heads() + self.heads.heads() + self.throttled_heads.heads()
         if self.suspects:
             heads.append((suspect := self.suspects.first & turns.ID_MASK, suspect))
         position, message = min(heads, default=(UNLIMITED, 0))

@@ -49,6 +49,7 @@ from ..messages import (
     GiveUpBodies,
     Lease,
     Leased,
+    ListGroups,
     ListLostBodies,
     ListSchedules,
     MarkUnreadable,
@@ -93,12 +94,14 @@ from . import (
     dead_letters,
     edits,
     expiring,
+    group_paces,
     invariants,
     leasing,
     passed_delays,
     putting,
     settling,
     snapshot,
+    turns,
 )
 from .causes import NAME_BYTES_MAX
 from .dedup import find_recorded
@@ -116,6 +119,9 @@ TABLE_FULL = Failure(
     Code.NO_ROOM, f"the partition has {QUEUES_MAX} queues; delete some or use another name"
 )
 _NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
+_FOR_THE_LEADER = (
+    UpdateCredit, ListLostBodies, Started, GetActivity, ListGroups, ReportBusy, WatchQueues,
+)  # fmt: skip
 
 _CHANGES: dict[type[Any], Callable[[Queue, Moment, Any], Result]] = {
     Retry: lambda queue, moment, retry: Settled((settling.retry(queue, moment, retry),)),
@@ -189,9 +195,7 @@ class QueueTable(StateMachine):
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(
-            query, UpdateCredit | ListLostBodies | Started | GetActivity | ReportBusy | WatchQueues
-        ):
+        if isinstance(query, _FOR_THE_LEADER):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:
@@ -358,6 +362,7 @@ class QueueTable(StateMachine):
                 continue
             if not message:
                 queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
+                turns.resume_groups(queue.store, moment.time_us)
             elif not expiring.expire(
                 queue, moment, message, deadline_us, workers.get(message, ""), count
             ):
@@ -433,12 +438,13 @@ class QueueTable(StateMachine):
 
     def deadlines_pending(self) -> bool:
         shared = self.shared
-        return bool(shared.due or shared.delays or shared.ttl or shared.dedup or shared.retention)
+        in_log_time = shared.due or shared.dedup or shared.paces
+        return bool(in_log_time or shared.delays or shared.ttl or shared.retention)
 
     def next_deadline_us(self, outage_us: int = 0) -> int | None:
         """A lower bound on the log time at which `passed` finds something, if it ever will."""
         shared = self.shared
-        times = [shared.due.next_us(), shared.dedup.next_us()]
+        times = [shared.due.next_us(), shared.dedup.next_us(), shared.paces.next_us()]
         for real_us in (shared.delays.next_us(), shared.ttl.next_us(), shared.retention.next_us()):
             if real_us is not None:
                 times.append(real_us - outage_us)
@@ -461,6 +467,11 @@ class QueueTable(StateMachine):
             timer = self.queues[name].dedup.timer if name in self.queues else None
             if timer is not None and timer[1] == key:  # not that of a deleted namesake
                 found.append((name, 0, 0))
+        groups = 0
+        for _, paces in self.shared.paces.due(time_us, limit - len(found)):
+            if groups < group_paces.STEP:
+                found.append((paces.queue, 0, 0))
+                groups += len(paces.groups)
         # Each of these rows expires many messages, so take one at a time.
         for message, store in self.shared.retention.due(time_us + outage_us, 1):
             if store.dead_timer is not None and len(found) < limit:
@@ -472,18 +483,18 @@ class QueueTable(StateMachine):
         self, real_us: int, limit: int, delay_ration: Callable[[Queue], int | None]
     ) -> list[tuple[str, int, int]]:
         """Take delays and ttls from each queue in turn, so that none waits for another's flood."""
-        turns: deque[Iterator[tuple[str, int, int]]] = deque()
+        lines: deque[Iterator[tuple[str, int, int]]] = deque()
         for _, delays in self.shared.delays.due(real_us, limit):
             queue = self.queues[delays.queue]
             store, ration = queue.store, delay_ration(queue)
-            turns += passed_delays.sources(store, delays, real_us, limit, ration)
-        turns += (ttls.passed(real_us) for _, ttls in self.shared.ttl.due(real_us, limit))
+            lines += passed_delays.sources(store, delays, real_us, limit, ration)
+        lines += (ttls.passed(real_us) for _, ttls in self.shared.ttl.due(real_us, limit))
         found: dict[tuple[str, int, int], None] = {}
-        while turns and len(found) < limit:
-            rows = turns.popleft()
+        while lines and len(found) < limit:
+            rows = lines.popleft()
             if (row := next(rows, None)) is not None:
                 found[row] = None
-                turns.append(rows)
+                lines.append(rows)
         return list(found)
 
     def _is_live(self, store: MessageStore) -> bool:

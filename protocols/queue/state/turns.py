@@ -2,7 +2,8 @@
 
 A group offers only its first message, and only while fewer than `group_concurrency` of its messages
 are leased. That message is in `heads`. It ranks behind the group's last lease, so groups take
-turns without any list of them.
+turns without any list of them. While its `group_rate` throttles a group, that message is in
+`throttled_heads`, where only `drop_oldest` takes it.
 
 The messages without a group are in `order` and `fresh`. Those of one priority take their turns as
 one group. A suspect (see `settling.py`) is in `suspects`, and goes once nothing ranks before it.
@@ -16,6 +17,7 @@ from typing import Protocol
 
 from ...common.sorted_keys import SortedKeys
 from ..messages import LeaseRow, Row
+from . import group_paces
 from .aside import Aside
 from .groups import Group, Groups
 from .order import Order
@@ -39,6 +41,8 @@ class Store(Protocol):
     aside: Aside
     order: Order
     heads: Order
+    throttled_heads: Order
+    paces: group_paces.GroupPaces
     suspects: SortedKeys[int]
     groups: Groups
     in_flight: dict[str, int]
@@ -79,7 +83,9 @@ def suspects_in_order(store: Store) -> Iterator[tuple[int, int]]:
 
 
 def add_rank(store: Store, record: Record, turn: int = 0) -> None:
-    if record.suspicion:
+    if record.row.group in store.paces.throttled:
+        store.throttled_heads.add(record, turn)
+    elif record.suspicion:
         store.suspects.add(suspect_key(record))
     else:
         (store.heads if record.row.group else store.order).add(record, turn)
@@ -88,7 +94,9 @@ def add_rank(store: Store, record: Record, turn: int = 0) -> None:
 def remove_rank(store: Store, record: Record, turn: int = 0) -> None:
     if store.aside.files and store.aside.discard_record(record):
         return
-    if record.suspicion:
+    if record.row.group in store.paces.throttled:
+        store.throttled_heads.remove(record, turn)
+    elif record.suspicion:
         store.suspects.remove(suspect_key(record))
     else:
         (store.heads if record.row.group else store.order).remove(record, turn)
@@ -120,7 +128,7 @@ def count_freed_by(store: Store, acks: Iterable[LeaseRow]) -> int:
             acked[record.row.group] += 1
     freed = 0
     for name, count in acked.items():
-        if (group := store.groups.get(name)) is not None:
+        if (group := store.groups.get(name)) is not None and name not in store.paces.throttled:
             freed += min(count, group.ready - group.behind - bool(group.offered))
     return freed
 
@@ -137,6 +145,26 @@ def _set_turn(store: Store, group: Group, turn: int) -> None:
         remove_rank(store, store.waiting[group.offered], group.turn)
         group.offered = 0
     store.groups.set_turn(group, turn)
+
+
+def set_pace(store: Store, name: str, paced: group_paces.Paced, is_throttled: bool) -> None:
+    is_changed = is_throttled != (name in store.paces.throttled)
+    group = store.groups.open(name) if is_changed else None
+    if group is not None:
+        _set_turn(store, group, group.turn)
+    store.paces.set(name, paced, is_throttled)
+    if group is not None:
+        _on_changed(store, group, name)
+
+
+def resume_groups(store: Store, time_us: int) -> None:
+    """Let the next throttled groups go on, if their time has come."""
+    paces = store.paces
+    for _ in range(group_paces.STEP):
+        if not (name := paces.first_to_resume(time_us)):
+            break
+        set_pace(store, name, paces.groups[name], is_throttled=False)
+    paces.forget(time_us)
 
 
 def join_group(store: Store, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
@@ -195,7 +223,8 @@ def _offer(store: Store, group: Group, name: str) -> None:
         store.behind_delay += group.ready if is_delayed else -group.ready
     wanted = 0 if is_delayed else head
     most = free if name in store.in_flight else group.ready
-    if (behind := min(most, group.ready) - 1 if wanted else 0) != group.behind:
+    may_start = wanted and name not in store.paces.throttled
+    if (behind := min(most, group.ready) - 1 if may_start else 0) != group.behind:
         places = store.group_concurrency - 1
         store.further += min(behind, places) - min(group.behind, places)
         store.groups.set_behind(group, behind)

@@ -12,6 +12,7 @@ from coterie.clients.contrib.celery.cluster import cluster_at
 
 from support.breakers import wait_for_recovery
 from support.clusters import new_cluster
+from support.processes import until
 
 pytestmark = pytest.mark.slow
 socketio = pytest.importorskip("socketio")
@@ -112,7 +113,7 @@ def test_delay_works_a_second_after_an_outage(monkeypatch):
         nodes.restart(0)
         with nodes.client() as client:
             client.cache("back.celery.topology").get("exchanges")
-        time.sleep(1)  # the promised time
+        until(lambda: not cluster.breaker.is_open, "the breaker closes", 1)  # the promised time
         app.send_task("t")
     cluster.client.close()
 

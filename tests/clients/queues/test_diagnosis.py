@@ -12,6 +12,8 @@ MINUTE = 60_000_000
 EMPTY = replace(QueueStats("q", QueueSettings(), False, *[0] * 13), idle=0)
 BUSY = {"consumers": 1, "leased": 1, "running": 1}
 WAITING = {"consumers": 1, "idle": 1}
+BINDS = {"max_rate_binds": True}
+THROTTLED = {"group_rate": "5/s", "group_limit": "group_rate"}
 OLD = {"ready": 9, "oldest_us": MINUTE}
 
 
@@ -37,7 +39,8 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("blocked group", "warn", WAITING | OLD | {"held": 8, "delayed": 1, "behind_delay": 8}),
         ("group backlog", "warn", BUSY | OLD | {"held": 9, "delayed": 1}),
         ("backlog", "warn", WAITING | OLD),
-        ("rate limit", "neutral", WAITING | {"ready": 9, "max_rate": "1/s"}),
+        ("rate limit", "neutral", WAITING | {"ready": 9, "max_rate": "1/s"} | BINDS),
+        ("group rate", "neutral", WAITING | {"ready": 9, "held": 9} | THROTTLED),
         ("all busy", "warn", BUSY | OLD | {"max_rate": "20/s"}),
         ("no workers", "bad", OLD | {"max_rate": "20/s"}),
         ("healthy", "good", WAITING | {"max_rate": "20/s"}),
@@ -68,9 +71,11 @@ def test_each_state_has_its_name_and_tone(state, tone, fields):
 @pytest.mark.parametrize(
     ("limit", "fields"),
     [
-        ("max_rate=2/m", WAITING | {"max_rate": "2/m"}),
-        ("max_rate=2/m", WAITING | {"max_rate": "2/m", "held": 5}),
-        ("max_rate=2/m", {"consumers": 1, "max_rate": "2/m"}),
+        ("max_rate=2/m", WAITING | BINDS | {"max_rate": "2/m"}),
+        ("max_rate=2/m", WAITING | BINDS | {"max_rate": "2/m", "held": 5}),
+        ("max_rate=2/m", BINDS | {"consumers": 1, "max_rate": "2/m"}),
+        ("group_rate=5/s", WAITING | THROTTLED | {"held": 9, "max_rate": "20/s"}),
+        ("group_concurrency=1", WAITING | BUSY | {"held": 8, "max_rate": "20/s"}),
         ("group_concurrency=1", BUSY | {"held": 9, "max_rate": "2/m"}),
         ("group_concurrency=3", BUSY | {"held": 9, "group_concurrency": 3}),
         ("group_concurrency=3", BUSY | {"held": 9, "group_concurrency": 3, "longest_us": MINUTE}),

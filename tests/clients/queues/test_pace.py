@@ -33,7 +33,7 @@ def test_messages_that_arrive_together_go_back_but_for_one():
 
 @pytest.mark.parametrize(("interval_s", "at_once"), [(0.5, 1), (1 / 64, 7)])
 def test_a_frameworks_buffer_keeps_the_pace(interval_s, at_once):
-    now, queue = 0.0, QueueState("jobs", pace=StartPace(interval_s))
+    now, queue = 0.0, QueueState("jobs", pace=StartPace(interval_s, 0))
     check = StartCheck(SimpleNamespace(now=lambda: now))
     leases = [Lease(queue, Delivery(n, n, 1, b"", (), 0, 0), 30.0) for n in range(20)]
     assert sum(map(check.keeps_pace, leases)) == at_once

@@ -153,7 +153,7 @@ def test_shared_puts_are_stored_once_through_cancellations_and_a_full_queue(run,
         while len(tasks) < 150:
             for _ in range(draw.randrange(1, 30)):
                 tasks.append(asyncio.create_task(queue.put(b"%d" % len(tasks))))
-            await asyncio.sleep(draw.choice([0, 0, 0.002, 0.02]))
+            await asyncio.wait(tasks[-1:], timeout=draw.choice([0, 0, 0.002, 0.02]))
             for task in draw.sample(tasks[-30:], min(2, len(tasks))):
                 task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)

@@ -4,6 +4,7 @@ restored from a snapshot at some moment, byte by byte."""
 from __future__ import annotations
 
 import random
+from collections import Counter
 
 import pytest
 from msgspec.structs import asdict, replace
@@ -11,7 +12,7 @@ from msgspec.structs import asdict, replace
 from coterie.bench.verification.simulation.checkers.job_model import JobModel
 from coterie.bench.verification.simulation.checkers.job_rules import difference, essence, model_of
 from coterie.protocols.queue import messages as m
-from coterie.protocols.queue.state import matching, snapshot
+from coterie.protocols.queue.state import backlogs, matching, snapshot
 from coterie.protocols.queue.state.pace import Pace
 
 from support.queue_partition import SECOND, VERBS, Partition
@@ -32,6 +33,8 @@ class Twins:
         self.one.declare("q", **asdict(self.model.settings))
         self.two = self.one.twin()
         self.leases = [(1, 1)]
+        if seed % 2:
+            self.limit()
 
     @property
     def wall_us(self):
@@ -139,6 +142,8 @@ class Twins:
             assert self.compare(m.Expire(rows)).count == len(rows)
         for job in self.model.jobs.values():
             assert not 0 < self.model.deadline_us(job) <= time_us - TICK_US, "it was not found"
+        for group in self.model.throttled:
+            assert self.model.next_start_us(group) > time_us, "it was not resumed"
 
     def configure(self):
         model = self.model
@@ -151,6 +156,7 @@ class Twins:
         if rate != (model.pace.rate if model.pace else ""):
             model.pace = Pace(rate) if rate else None
         limits = {"group_concurrency": model.group_concurrency, "group_order": model.group_order}
+        model.group_rate = limits["group_rate"] = self.pick(["", "", "1/2s", "1/s", "60/s"])
         self.apply(m.ConfigureSettings("q", m.SomeSettings(max_rate=rate, **limits)))
 
     def operate(self):
@@ -201,6 +207,16 @@ class Twins:
         assert stats.bytes == sum(job.size for job in waiting)
         assert stats.retrying == sum(job.deliveries > 0 or job.is_retried for job in waiting)
         assert stats.running == sum(job.has_begun for job in model.at("running"))
+        ready = Counter(job.group for job in model.at("ready") if job.group)
+        running = Counter(job.group for job in model.at("running") if job.group)
+        listed = backlogs.largest(self.one.queue().store, 9, 0, 0)
+        assert sorted(one.name for one in listed) == sorted(ready | running)
+        assert [one.waiting for one in listed] == sorted(map(ready.__getitem__, ready | running))[
+            ::-1
+        ]
+        assert all(
+            (one.waiting, one.running) == (ready[one.name], running[one.name]) for one in listed
+        )
         shown = [one.id for one in self.one.peek(m.Peek("q", 1_000)).messages]
         assert sorted(shown) == sorted(job.id for job in model.offered())
 

@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 from .....protocols.plugin import Moment
 from .....protocols.queue import messages as m
-from .....protocols.queue.state.pace import Pace
+from .....protocols.queue.state.group_paces import FORGET_AFTER_US
+from .....protocols.queue.state.pace import SLACK_US, Pace
 from .....protocols.queue.state.records import LEASE_BYTES, size
 from .....protocols.queue.state.settling import backoff_us
 
@@ -56,7 +57,8 @@ class JobModel:
     """One queue. `jobs` are in the order of their last change of state.
 
     `turns` is by group, or by priority for the jobs without a group. `dedup` has the id and the
-    time of each `dedup_id`.
+    time of each `dedup_id`. With a `group_rate`, `planned_ns` has the time for which each group's
+    last lease was planned.
     """
 
     settings: m.QueueSettings
@@ -66,6 +68,9 @@ class JobModel:
     group_concurrency: int = 1
     group_order: bool = True
     pace: Pace | None = field(default=None, compare=False)
+    group_rate: str = ""
+    planned_ns: dict[str, int] = field(default_factory=dict)
+    throttled: dict[str, None] = field(default_factory=dict)
     dedup: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)
     counts: Counter[str] = field(default_factory=Counter)
     now: Moment = field(default_factory=Moment, compare=False)
@@ -99,15 +104,18 @@ class JobModel:
         return len(running) < self.group_concurrency
 
     def offered(self) -> list[Job]:
-        """The jobs that may start, by their rank."""
+        """The jobs that may start unless their group is throttled, by their rank."""
         found = [job for job in self.at("ready") if not job.group]
         for group in filter(self._has_free_place, {job.group: 0 for job in self.at("ready")}):
             line = [job for job in self._members(group) if self._is_ordered or job.state == "ready"]
             found += [job for job in line[:1] if job.state == "ready"]
         return sorted(found, key=lambda job: (-job.priority, self._place(job), job.id))
 
+    def _ranks_as_suspect(self, job: Job) -> bool:
+        return bool(job.suspicion) and job.group not in self.throttled
+
     def _place(self, job: Job) -> int:
-        if job.suspicion:
+        if self._ranks_as_suspect(job):
             return job.token if job.deliveries > 1 and job.token else job.position
         return max(job.position, self.turns.get(job.group, 0))
 
@@ -115,6 +123,7 @@ class JobModel:
         """Return a client's next job, and whether that uses up the turn of the ungrouped jobs."""
         has_suspect = any(job.suspicion and job.holder[0] == client for job in self.at("running"))
         offered = [job for job in self.offered() if not (has_suspect and job.suspicion)]
+        offered = [job for job in offered if job.group not in self.throttled]
         if not offered or offered[0].group or offered[0].suspicion:
             return next(iter(offered), None), False
         first = offered[0]
@@ -250,10 +259,10 @@ class JobModel:
 
     def _by_age(self) -> list[Job]:
         """The offered jobs, the oldest first. Of the suspects, only the next one counts."""
-        later_suspects = [job for job in self.offered() if job.suspicion][1:]
-        found = [job for job in self.offered() if job not in later_suspects]
+        suspects = list(filter(self._ranks_as_suspect, self.offered()))
+        found = [job for job in self.offered() if job not in suspects[1:]]
         return sorted(
-            found, key=lambda job: (job.id if job.suspicion else self._place(job), job.id)
+            found, key=lambda job: (job.id if job in suspects else self._place(job), job.id)
         )
 
     # --- workers ---
@@ -277,10 +286,31 @@ class JobModel:
             self._set_turn(job.group, job.token)
             if uses_turn:
                 self.turns[job.priority] = job.token
+            if job.group and self.group_rate:
+                self._count_start(job.group)
             given, total = given + 1, total + job.size
         if self.pace and given:
             self.pace.on_leased(self.now.time_us, given)
         return given
+
+    def next_start_us(self, group: str) -> int:
+        """When the rate plans the group's next lease. It may come `SLACK_US` early."""
+        interval_ns = Pace(self.group_rate).interval_ns if self.group_rate else 0
+        return (self.planned_ns[group] + interval_ns) // 1_000
+
+    def _count_start(self, group: str) -> None:
+        time_ns, last_ns = self.now.time_us * 1_000, self.planned_ns.get(group)
+        next_ns = 0 if last_ns is None else last_ns + Pace(self.group_rate).interval_ns
+        self.planned_ns[group] = max(next_ns, time_ns)
+        if self.next_start_us(group) >= self.now.time_us + SLACK_US:
+            self.throttled[group] = None
+
+    def _resume_groups(self) -> None:
+        for group in list(self.planned_ns):
+            if self.next_start_us(group) < self.now.time_us + SLACK_US:
+                self.throttled.pop(group, None)
+            if self.next_start_us(group) + FORGET_AFTER_US <= self.now.time_us:
+                del self.planned_ns[group]
 
     def _leased_with(self, number: int, token: int) -> Job | None:
         """An expired lease stays valid until the job is leased again."""
@@ -353,10 +383,11 @@ class JobModel:
     def expire(self, expire: m.Expire) -> int:
         count = 0
         for _, number, deadline_us in expire.rows:
-            if (job := self.jobs.get(number)) is None or self.deadline_us(job) != deadline_us:
-                count += not number  # Such a row forgets `dedup_id`s.
+            if not number:
+                self._resume_groups()
+            elif (job := self.jobs.get(number)) is None or self.deadline_us(job) != deadline_us:
                 continue
-            if job.state == "delayed":
+            elif job.state == "delayed":
                 self._come_due(job, count)
             elif job.state == "ready" or job.mark:
                 self._delete(job, "" if job.mark else "expired")
@@ -426,13 +457,18 @@ class JobModel:
         return len(dead)
 
     def discard(self, discard: m.Discard) -> int:
-        return len([self._delete(job) for job in self._dead(discard.ids)])
+        return self._delete_all(self._dead(discard.ids))
 
     def purge(self, purge: m.Purge) -> int:
         if purge.dead:
             return self.discard(m.Discard("", tuple(self.jobs)))
         self.turns.clear()
-        return len([self._delete(job) for job in self.at("ready", "delayed")])
+        return self._delete_all(self.at("ready", "delayed"))
+
+    def _delete_all(self, jobs: list[Job]) -> int:
+        for job in jobs:
+            self._delete(job)
+        return len(jobs)
 
 
 OPERATIONS: dict[type[Any], Any] = {

@@ -50,6 +50,9 @@ def model_of(queue: Queue) -> JobModel:
         store.group_concurrency,
         store.group_order,
         copy.copy(queue.pace),
+        store.paces.rate,
+        {name: paced.planned_ns for name, paced in store.paces.groups.items()},
+        dict(store.paces.throttled),
         {entry.dedup_id: (entry.id, entry.at_us) for entry in queue.dedup.entries},
         Counter({name: getattr(queue, name) for name in COUNTS}),
     )
@@ -99,7 +102,7 @@ def difference(expected: JobModel, found: JobModel) -> str:
         return f"the model has the turns {expected.turns}, the queue {found.turns}"
     if expected.counts != found.counts:
         return f"the model counts {expected.counts}, the queue {found.counts}"
-    return "" if expected == found else "their settings differ"
+    return "" if expected == found else "their settings or their groups' paces differ"
 
 
 class JobRules(Checker):
@@ -154,6 +157,8 @@ class JobRules(Checker):
         self._reach("job_modelled")
         if queue.store.marked:
             self._reach("job_marked")
+        if queue.store.throttled_heads:
+            self._reach("group_throttled")
 
 
 def _modelled_queue(table: QueueTable, moment: Moment, operation: Any) -> Queue | None:

@@ -52,7 +52,7 @@ class JobMixer:
 
     async def _put(self) -> None:
         pick = self._pick
-        options = self._when() | {
+        options: dict[str, Any] = self._when() | {
             "group": pick((None, *GROUPS)),
             "priority": pick((0, 0, 0, 1)),
             "ttl": pick((None, None, 2)),
@@ -75,6 +75,7 @@ class JobMixer:
         await queue.configure(
             group_order=pick((True, False)),
             group_concurrency=pick((1, 1, 2)),
+            group_rate=pick((None, None, "3/s", "80/s")),
             on_full=pick(("reject", "drop_oldest")),
         )
         await (queue.redrive() if self._process.chance(0.5) else queue.purge(dead=True))

@@ -58,7 +58,7 @@ def another_program(cluster):
                 cache.set_many({f"{number}/{n}": bytes(size) for n in range(count)})
             except (coterie.Full, coterie.Busy):
                 is_full.set()
-                time.sleep(0.05)
+                stopped.wait(0.05)
             if stopped.is_set():
                 return
 

@@ -154,3 +154,15 @@ def test_a_tenants_jobs_are_listed_moved_and_cancelled(run, queue):
     assert run("cancel", "--group", "t", "--running") == "3"
     assert "marked" in run("find", running.id)
     assert "is not a time" in run("put", "e", "--at", "soon", code=2)
+
+
+def test_the_largest_groups_are_listed(run, queue):
+    queue.put_many([b"job"] * 3, group="large")
+    queue.put(b"job", group="small")
+    assert run("configure", "--group-rate", "1/h", "--json")["group_rate"] == "1/h"
+    queue.get().ack(wait=True)
+    listed = [(one["name"], one["waiting"], one["limit"]) for one in run("groups", "--json")]
+    assert listed == [("large", 2, "group_rate"), ("small", 1, None)]
+    assert [one.name for one in queue.groups(1)] == ["large"]
+    assert "The largest group is “large”, with 2 waiting" in run("why")
+    assert "such as" in run("configure", "--group-rate", "5", code=64)

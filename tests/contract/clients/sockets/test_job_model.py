@@ -179,9 +179,11 @@ def test_an_async_handler_is_cancelled(cluster, name, options, is_stopped):
         async def work(message):
             try:
                 started.set()
-                await asyncio.sleep(60)
+                await asyncio.Event().wait()
             finally:
-                await asyncio.sleep(0.6)  # The repeated notice must not cancel its cleanup.
+                end = time.monotonic() + 0.6  # The repeated notice must not cancel its cleanup.
+                while time.monotonic() < end:
+                    await asyncio.sleep(0.01)
                 cleaned.append(message.cancelled)
 
         async with coterie.AsyncClient(cluster.endpoints) as client:

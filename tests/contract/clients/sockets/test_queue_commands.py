@@ -230,6 +230,7 @@ def test_pause_resume_and_configure_change_only_what_is_given(invoke, client, na
     assert shown == client.queue(name).stats()["settings"] == {
         "visibility": 120, "max_deliveries": 3, "max_length": None, "max_bytes": 2 << 20,
         "on_full": "block", "dead_retention": 3600, "group_concurrency": 1, "max_rate": None,
+        "group_order": True, "group_rate": None,
     }  # fmt: skip
     assert "visibility      120" in invoke("configure", name).stdout
 

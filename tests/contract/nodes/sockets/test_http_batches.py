@@ -60,6 +60,7 @@ def test_a_queue_is_configured_and_deleted(api, client, name):
     settings = {
         "visibility": 7, "max_deliveries": 2, "max_length": 1, "max_bytes": 99,
         "on_full": "block", "dead_retention": 60, "group_concurrency": 2, "max_rate": "9/s",
+        "group_order": False, "group_rate": "3/s",
     }  # fmt: skip
     assert api("queue/configure", settings).json["settings"] == settings
     cleared = {"max_bytes": None, "dead_retention": None}

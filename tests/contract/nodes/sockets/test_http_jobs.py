@@ -239,3 +239,15 @@ def test_a_retry_keeps_all_but_the_body(api, queue):
     (second,) = http_request(api.url, *receive).json["messages"]
     assert second.pop("due_at") == pytest.approx(time.time(), abs=5)
     assert second == first | {"body": "2", "token": second["token"], "key": "k", "group": "g"}
+
+
+def test_the_largest_groups_are_listed(api):
+    assert api.get("groups").status == 404
+    for group in ("small", "large", "large"):
+        api.put(b"job", group=group)
+    assert [(one["name"], one["waiting"]) for one in api.get("groups").json["groups"]] == [
+        ("large", 2),
+        ("small", 1),
+    ]
+    assert [one["name"] for one in api.get("groups", group="small").json["groups"]] == ["small"]
+    assert api.get("groups", n=0).status == 400

@@ -107,6 +107,7 @@ def test_a_token_for_metrics_reads_no_message_value_or_lock(cluster):
             "/api/queue/messages?name=measured",
             "/api/queue/messages?name=measured&key=k",
             "/api/queue/messages?name=measured&delayed=true",
+            "/api/queue/groups?name=measured",
             "/api/queue/schedules?name=measured",
             "/api/queue/why?name=measured",
             "/api/cache/line?name=measured&key=k&value=true",

@@ -113,7 +113,7 @@ def test_a_requeue_is_no_failure(broker, queue):
             assert (await (await twice.kiq()).wait_result(0.01, 30)).return_value == "again"
 
     asyncio.run(main())
-    assert (queue.stats()["acked"], queue.stats()["failed"]) == (2, 0)
+    assert (queue.stats()["acked"], queue.stats()["failed"]) == (1, 0)
 
 
 @pytest.mark.parametrize(
@@ -245,9 +245,9 @@ def test_a_label_that_cannot_be_read_fails_the_send(broker, queue, labels):
 
 @pytest.mark.parametrize(
     ("delay_days", "waited_days", "left_days"),
-    [(400, 366, 34), (1_000, 366, 366), (400, 400, None), (366, 366, None), (400, 0, None)],
+    [(400, 366, 34), (1_000, 366, 634), (400, 400, None), (366, 366, None), (400, 0, None)],
 )
-def test_a_delay_beyond_the_queues_longest_is_extended(
+def test_a_delay_that_an_earlier_release_cut_is_completed(
     broker, queue, monkeypatch, delay_days, waited_days, left_days
 ):
     runs, clock = [], time.time
