@@ -13,6 +13,7 @@ from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.views import PeekedMessage, peeked
 from ....protocols.queue.messages import LAST_POSITION, Peek, Peeked
 from ..http.errors import HttpError, as_bad_request
+from ..routes.jobs import FrameworkTask, task_in
 from ..routes.locks import operation_number
 from ..routes.queries import Limit, Named
 from .previews import PREVIEW_BYTES, preview
@@ -70,6 +71,7 @@ class MessageRow(msgspec.Struct):
     group: str | None
     priority: int
     is_marked: bool
+    task: FrameworkTask | None
 
 
 class MessagePage(msgspec.Struct):
@@ -210,5 +212,5 @@ def _row(message: PeekedMessage, full: bool) -> MessageRow:
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
         message.reason, MessageFailure(*message.failure) if message.failure else None,
         message.state, message.due_at, message.key, message.group, message.priority,
-        message.is_marked,
+        message.is_marked, task_in(message.body, message.headers, message.enqueued_at),
     )  # fmt: skip

@@ -11,6 +11,7 @@ import msgspec
 from ....clients.queues.keyed import KeyedQueue
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.schedules import Schedule, describe_schedule
+from ....clients.queues.tasks.envelopes import decode
 from ....protocols.queue.bounds import EVERY_MIN_US, LATER_MAX_US
 from ....protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
 from ..cluster import Cluster
@@ -47,6 +48,17 @@ ERRORS = (404, 408, 409, 413, 415)
 """Of a POST that takes no body. Some of them refuse one."""
 
 
+class FrameworkTask(msgspec.Struct):
+    """The task in a body. `framework` is "celery", "dramatiq", "taskiq" or "django". `id` and `key`
+    are that framework's, and `call` is a short text such as `tasks.sync_crm('acme')`."""
+
+    framework: str
+    id: str | None
+    key: str | None
+    name: str
+    call: str
+
+
 class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
     """It has either `cron`, in `timezone` (by default UTC), or `every`, in seconds or as in "15m".
     The other fields describe each run's message, which has either `body` or `body_base64`."""
@@ -76,6 +88,7 @@ class StoredSchedule(msgspec.Struct, omit_defaults=True):
     headers: dict[str, str]
     body: str | None = None
     body_base64: str | None = None
+    task: FrameworkTask | None = None
 
 
 class SchedulePage(msgspec.Struct, omit_defaults=True):
@@ -181,6 +194,11 @@ class JobRoutes:
         return Response(ScheduleDeleted(deleted))
 
 
+def task_in(body: bytes, headers: dict[str, str], enqueued_at: float) -> FrameworkTask | None:
+    task = decode(body, headers, enqueued_at)
+    return None if task is None else FrameworkTask(*task)
+
+
 async def _row_of(queue: AsyncQueue, schedule: str) -> Row:
     """The message that a schedule puts."""
     after = schedule[:-1]  # A listing by name then begins shortly before it.
@@ -218,6 +236,8 @@ def _missing(parameter: str) -> HttpError:
 
 def _shown(schedule: Schedule) -> StoredSchedule:
     fields = schedule._asdict()
+    if task := task_in(schedule.body, {}, 0):
+        fields["task"] = msgspec.structs.replace(task, id=None)  # Each run has its own.
     try:
         fields["body"] = schedule.body.decode()
     except UnicodeDecodeError:

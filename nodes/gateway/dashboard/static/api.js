@@ -15,36 +15,41 @@ export const token = () => sessionStorage.getItem("token");
 
 export async function call(path, query = {}, method = "GET") {
   const given = Object.entries(query).filter(([, value]) => value !== undefined);
+  const timeoutMs = method === "GET" ? TIMEOUT_MS : 10 * TIMEOUT_MS;
   let response, body;
   try {
     response = await fetch(`${path}?${new URLSearchParams(given)}`, {
       method,
       headers: token() ? { Authorization: `Bearer ${token()}` } : {},
-      signal: AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : 10 * TIMEOUT_MS),
+      signal: AbortSignal.timeout(timeoutMs),
     });
     body = await response.json();
-  } catch {
-    throw new ApiError(0, `The node at ${location.host} is unreachable`);
+  } catch ({ name }) {
+    const problem = name === "TimeoutError" ? `has not responded within ${timeoutMs / 1000} s` : "is unreachable";
+    throw new ApiError(0, `The node at ${location.host} ${problem}`);
   }
   if (!response.ok) throw new ApiError(response.status, body.message, body.error);
   return body;
 }
 
-const PATIENCE_MS = 500;
+export const PATIENCE_MS = 500;
+/** Figures that have not been refreshed for this long are marked as old. */
+export const OLD_MS = 6000;
 const slowCalls = new Map(); // by path
 
 /**
  * Like `call`, for a listing that a partition without a leader delays, and that must not delay the
- * rest of a view. It soon returns the previous response, or null if there is none.
+ * rest of a view. It soon returns the last `response`, or null if there is none. If that is old,
+ * `oldSince` is its time.
  */
 export async function callBriefly(path, query) {
   const asked = JSON.stringify([token(), query]);
   if (slowCalls.get(path)?.asked !== asked) slowCalls.set(path, { asked, response: null });
   const slow = slowCalls.get(path);
   slow.request ??= call(path, query).catch(() => null)
-    .then((response) => Object.assign(slow, { response, request: null }));
+    .then((response) => Object.assign(slow, { response, at: Date.now(), request: null }));
   await Promise.race([slow.request, new Promise((resolve) => setTimeout(resolve, PATIENCE_MS))]);
-  return slow.response;
+  return { response: slow.response, oldSince: slow.response && Date.now() - slow.at > OLD_MS && slow.at };
 }
 
 /** Only decides which buttons are enabled. The nodes enforce the rules. */

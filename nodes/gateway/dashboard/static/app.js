@@ -1,11 +1,12 @@
 // Shows the view that the URL names and keeps it fresh. Also sign-in, theme and shortcuts.
 // A view is `async (query, user) => ({content, refresh})`, with `refresh` in seconds.
 
-import { call, token } from "./api.js";
+import { OLD_MS, PATIENCE_MS, call, token } from "./api.js";
 import { cache, caches } from "./caches.js";
 import { clients } from "./clients.js";
 import { elections, semaphores } from "./coordination.js";
-import { $, h, patch } from "./dom.js";
+import { $, h, patch, setText } from "./dom.js";
+import { clock, escaped } from "./format.js";
 import { lock, locks } from "./locks.js";
 import { otherNodes, rememberNodes } from "./other_nodes.js";
 import { overview } from "./overview.js";
@@ -20,13 +21,18 @@ const REFRESH_S = 2;
 const main = $("main");
 
 let latest = 0; // responses to earlier loads are dropped
-let timer, shown, updatedAt;
+let timer, shown, shownHash, updatedAt;
 
 async function load() {
   clearTimeout(timer);
   const mine = ++latest;
   const { view, query } = current();
   enter(view, query.name);
+  if (location.hash !== shownHash) markOutdated();
+  if (updatedAt) {
+    timer = setTimeout(() => $("#problem").hidden && report(["Waiting for the node.", oldFigures()]),
+      Math.max(PATIENCE_MS, updatedAt + OLD_MS - Date.now()));
+  }
   let delay = REFRESH_S;
   try {
     if (!VIEWS.has(view)) throw new Error("There is no such view. Choose one above");
@@ -35,21 +41,33 @@ async function load() {
     rememberNodes();
     $("#sign-in").hidden = true;
     $("#sign-out").hidden = !token();
-    $("#sign-out").textContent = `Sign out ${user.user}`;
+    setText("#sign-out", `Sign out ${user.user}`);
     const { content, refresh = REFRESH_S } = await VIEWS.get(view)(query, user);
     if (mine !== latest) return;
     patch(main, h("main", content));
-    updatedAt = new Date().toLocaleTimeString();
+    main.removeAttribute("aria-busy");
+    shownHash = location.hash;
+    updatedAt = Date.now();
     delay = refresh;
     report("");
   } catch (error) {
     if (mine !== latest) return;
     if (error.status === 401) return askForToken();
     if (error.code === "BadRequest") return reportDamagedLink(view);
-    report([`${error.message}.`, updatedAt && ` These figures are old, from ${updatedAt}.`,
-      error.status === 0 && otherNodes()]);
+    report([`${error.message}.`, oldFigures(), error.status === 0 && otherNodes()]);
   }
+  clearTimeout(timer);
   timer = setTimeout(() => document.hidden || load(), delay * 1000);
+}
+
+const oldFigures = () => updatedAt && ` These figures are old, from ${clock(updatedAt)}.`;
+
+/** The rows no longer answer what the URL or a field asks, so nobody may act on them. */
+function markOutdated() {
+  if (!updatedAt) return;
+  shownHash = null;
+  main.setAttribute("aria-busy", "true");
+  for (const button of main.querySelectorAll("td button")) button.disabled = true;
 }
 
 function enter(view, name = "") {
@@ -57,7 +75,7 @@ function enter(view, name = "") {
   if (shown) main.focus();
   shown = `${view}/${name}`;
   clear(h("p.empty.loading", "Loading…"));
-  document.title = `${name || view || "overview"} · coterie`;
+  document.title = `${escaped(name) || view || "overview"} · coterie`;
   for (const link of document.querySelectorAll("nav a")) {
     link.setAttribute("aria-current", [`#/${view}`, `#/${view}s`].includes(link.hash) && "page");
   }
@@ -66,13 +84,14 @@ function enter(view, name = "") {
 function clear(...content) {
   updatedAt = null;
   $("dialog").close();
+  main.removeAttribute("aria-busy");
   main.replaceChildren(...content);
 }
 
 function report(problem) {
   patch($("#problem"), h("p", problem));
   $("#problem").hidden = !problem;
-  $("#updated").textContent = updatedAt ? `Updated ${updatedAt}` : "";
+  $("#updated").textContent = updatedAt ? `Updated ${clock(updatedAt)}` : "";
   main.classList.toggle("old", Boolean(problem));
 }
 
@@ -126,6 +145,13 @@ addEventListener("keydown", (event) => {
     event.preventDefault();
     $("main input").focus();
   }
+});
+
+// The field reloads the view once the typing pauses.
+main.addEventListener("input", () => {
+  latest += 1;
+  clearTimeout(timer);
+  markOutdated();
 });
 
 addEventListener("hashchange", load);

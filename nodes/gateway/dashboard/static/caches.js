@@ -154,7 +154,8 @@ export async function cache({ name = "", key = "" }) {
   ];
   const content = [
     ui.heading(name, ui.input("key", key, "Key to watch")),
-    sizeTiles(listed),
+    ui.ifOld(listed),
+    sizeTiles(listed.response),
     key ? states : ui.card("Watch a key", ui.note("Type a key to see its TTL and who holds a copy of it.")),
   ];
   return { content, refresh: 1 };

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { chart } from "./drawings.js";
 import { duration, escaped, number } from "./format.js";
+import { open } from "./messages.js";
 import * as ui from "./widgets.js";
 
 const HISTORY_S = 300;
@@ -18,7 +19,7 @@ const WORKERS = [
 ];
 
 const JOBS = [
-  ui.text("Id", (job) => job.id),
+  ui.text("Id", (job) => [open(job.id, job), job.task && h("pre.call", escaped(job.task.call))]),
   ui.text("Worker", (job) => [ui.name(job.worker), h("small", job.address)]),
   named("Group", "group"),
   ui.field("Deliveries", "deliveries"),

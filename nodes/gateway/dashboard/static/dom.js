@@ -1,5 +1,7 @@
 // Builds and updates elements. Strings always become text nodes, never markup.
 
+import { legible } from "./format.js";
+
 const SVG = new Set(["svg", "g", "path", "circle", "rect", "text", "title"]);
 const EVENTS = ["onclick", "oninput"];
 
@@ -17,11 +19,14 @@ export function h(selector, ...children) {
     if (EVENTS.includes(name)) element[name] = value;
     else if (isShown(value)) element.setAttribute(name, value);
   }
-  element.append(...children.flat(Infinity).filter(isShown));
+  const asNode = (child) => (typeof child === "string" ? legible(child) : child);
+  element.append(...children.flat(Infinity).filter(isShown).map(asNode));
   return element;
 }
 
 const isShown = (value) => value != null && value !== false;
+
+export const setText = (selector, text) => ($(selector).textContent = legible(text));
 
 /** Give `old` the children of `fresh` in place, which keeps focus, selection and scrolling. */
 export function patch(old, fresh) {
@@ -37,6 +42,7 @@ export function patch(old, fresh) {
 }
 
 function patchElement(old, fresh) {
+  if (old.nodeName === "DETAILS") fresh.open = old.open;
   for (const name of old.getAttributeNames()) {
     if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   }

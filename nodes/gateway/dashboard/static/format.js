@@ -20,7 +20,24 @@ export const duration = orDash((seconds) => {
   return seconds < 172800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86400)} d`;
 });
 
-export const time = (at) => (at ? new Date(at * 1000).toLocaleString() : "–");
+const UNITS = Object.entries({ d: 86400e6, h: 3600e6, min: 60e6 }); // in microseconds
+
+/** A setting, which `duration` would round: "2 min 30 s". */
+export const exactly = orDash((seconds) => {
+  let left = Math.round(seconds * 1e6);
+  const parts = UNITS.flatMap(([unit, size]) => {
+    const count = Math.floor(left / size);
+    left -= count * size;
+    return count ? `${count} ${unit}` : [];
+  });
+  return [...parts, ...(left || !parts.length ? [`${left / 1e6} s`] : [])].join(" ");
+});
+
+/** A Unix time with the name of its zone, which is by default the browser's. */
+export const time = (at, timeZone) =>
+  (at ? new Date(at * 1000).toLocaleString(undefined, { timeZone, timeZoneName: "short" }) : "–");
+
+export const clock = (ms) => new Date(ms).toLocaleTimeString();
 
 export const age = (claim) => (claim.older ? "over " : "") + duration(claim.age);
 export const client = (claim) => claim.client || `owner ${claim.owner}`;
@@ -40,3 +57,6 @@ export function some(names, count) {
 /** Spell out the characters that are invisible, break a line or reorder it, as the commands do. */
 export const escaped = (text) => text.replace(/[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu,
   (c) => (c === "\n" ? "\\n" : `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`));
+
+/** As `escaped`, for a text that may have lines and tabs. */
+export const legible = (text) => text.replace(/[^\t\r\n]+/g, escaped);

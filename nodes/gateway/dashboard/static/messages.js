@@ -13,20 +13,27 @@ const PAGE = 10;
 
 const read = (name, query) => call("api/queue/messages", { name, limit: PAGE, ...query });
 
-/** The text of a body, with what else a put has said about it. */
-export function body({ body, binary, size, headers, key, group, priority }, remark) {
+const FRAMEWORKS = { celery: "Celery", dramatiq: "Dramatiq", taskiq: "taskiq", django: "Django" };
+
+/** A task's call or else the body's text, with what else a put has said about it. */
+export function body({ body, binary, size, headers, task, key, group, priority }, remark) {
+  const shownKey = task ? task.key : key;
   const facts = [
-    size != null && bytes(size), binary && "base64",
-    key && `key ${key}`, group && `group ${group}`, priority && `priority ${priority}`,
+    ...(task ? [task.id && `${FRAMEWORKS[task.framework]} task ${task.id}`] : [size != null && bytes(size), binary && "base64"]),
+    shownKey && `key ${shownKey}`, group && `group ${group}`, priority && `priority ${priority}`,
     ...Object.entries(headers).map((pair) => pair.join(": ")),
   ];
-  return [h("pre", body), h("small.name", escaped(facts.filter(Boolean).join(" · "))), remark];
+  const text = task ? h("pre.call", escaped(task.call)) : h("pre", body);
+  return [text, h("small.name", escaped(facts.filter(Boolean).join(" · "))), remark];
 }
 
-const open = (label, { id }) => h("a", { href: changed({ find: id }), onclick: () => scrollTo(0, 0) }, label);
+const whole = (message) => body(message, message.task && h("details",
+  h("summary", `Envelope, ${bytes(message.size)}`, message.binary && " in base64"), h("pre", message.body)));
 
-const preview = (message) =>
-  body(message, message.size > PREVIEW_BYTES && h("small", "Cut at 2 KiB. ", open("Show all", message)));
+export const open = (label, { id }) => h("a", { href: changed({ find: id }), onclick: () => scrollTo(0, 0) }, label);
+
+const preview = (message) => body(message,
+  !message.task && message.size > PREVIEW_BYTES && h("small", "Cut at 2 KiB. ", open("Show all", message)));
 
 function lastFailure({ failure, reason }) {
   if (!failure) return ui.name(reason);
@@ -59,13 +66,27 @@ async function lookUp(name, text) {
   return [...new Map(pages.flatMap((page) => page.items).map((job) => [job.id, job])).values()];
 }
 
+let runningTasks = new Map(); // by queue and id, so that a long job is read once
+
+/** The jobs of a diagnosis, each with its `task` if it has one. */
+export function withTasks(name, jobs) {
+  const known = runningTasks;
+  runningTasks = new Map();
+  return Promise.all(jobs.map(async (job) => {
+    const place = `${name} ${job.id}`;
+    const message = known.get(place) ?? await read(name, { id: job.id }).then(({ items }) => items[0], () => null);
+    runningTasks.set(place, message);
+    return { ...job, task: message?.task };
+  }));
+}
+
 export async function found({ name }, buttons, text) {
   if (!text.trim()) return ui.cardIf(false);
   const page = await lookUp(name, text).then(
     (items) => ({ items }), ({ message }) => ({ items: [], error: `Cannot search: ${message}.` }));
   const columns = [
     ui.text("Id", (job) => [job.id, h("small", ui.badge(job.state, job.state === "dead" ? "bad" : ""))]),
-    ui.text("Body", body), DUE, ENQUEUED, ...ATTEMPTS,
+    ui.text("Body", whole), DUE, ENQUEUED, ...ATTEMPTS,
   ];
   const nothing = "No job has this id or key. A finished job is gone, and a dead letter has no key.";
   return h("section.card.found", h("h2", "Search result"), rows(columns, page, buttons, nothing));

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
 import { bytes, duration, escaped, number, plural, role } from "./format.js";
 import { url } from "./route.js";
-import { badge, card, cardIf, field, figure, link, note, table, text, tiles, warning } from "./widgets.js";
+import { badge, card, cardIf, field, figure, ifOld, link, note, table, text, tiles, warning } from "./widgets.js";
 
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
 const ROLES = { leader: "good", follower: "", silent: "bad", dead: "bad" };
@@ -20,7 +20,7 @@ export async function overview() {
     verdict(cluster),
     upgrade(cluster.upgrade),
     cluster.overloads.map(overload),
-    attention(queues ?? { items: [], total: 0 }),
+    attention(queues),
     tiles(
       ["Locks held", number(totals.lock_held), url("locks", { sort: "age" })],
       ["Lock waiters", number(totals.lock_waits), url("locks")],
@@ -57,13 +57,16 @@ function upgrade(unfinished) {
     + `and withholds ${withheld}. ${step} “coterie upgrade finish”.`);
 }
 
-function attention({ items, total }) {
+function attention(queues) {
+  const title = "Queues that need attention";
+  if (!queues.response) return card(title, note("Unknown: the list of queues has not arrived."));
+  const { items, total } = queues.response;
   const columns = [
     text("Queue", (row) => link("queue", row.name)),
     text("State", ({ diagnosis }) => badge(diagnosis.state, diagnosis.tone)),
     text("Why", ({ diagnosis }) => h("span.name", escaped(diagnosis.sentence))),
   ];
-  return cardIf(total, "Queues that need attention", table(columns, items),
+  return cardIf(total || queues.oldSince, title, ifOld(queues), table(columns, items, "None."),
     h("p", total > items.length
       && h("a", { href: url("queues", TROUBLED) }, `And ${number(total - items.length)} more`)));
 }

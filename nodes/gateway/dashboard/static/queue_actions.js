@@ -11,6 +11,15 @@ const TOO_LATE = "a worker has it, or it is gone";
 const requeued = ({ count }) => `Requeued ${plural(count, "message")}.`;
 const deleted = ({ count }) => `Deleted ${plural(count, "dead letter")}.`;
 
+const NAMED_CHARACTERS = 80;
+
+/** Says which job a question is about. */
+function described({ id, task, key, body, binary }) {
+  const start = binary ? "" : body.slice(0, NAMED_CHARACTERS) + (body.length > NAMED_CHARACTERS ? "…" : "");
+  const what = task ? task.call : key ? `key ${key}` : start;
+  return what ? `${id} (${escaped(what)})` : id;
+}
+
 export function actions({ name, paused, ready, delayed, dead }, user) {
   const denied = !mayWriteQueue(user, name) && `Needs the rule queue:${name}:write`;
   const button = (label, verb, question, done, query) => action(label, {
@@ -18,16 +27,16 @@ export function actions({ name, paused, ready, delayed, dead }, user) {
     danger: DESTRUCTIVE.includes(verb),
   });
 
-  const cancel = (id) => button("Cancel job", "cancel", `Cancel job ${id}? ${FINAL}`,
+  const cancel = (id, which) => button("Cancel job", "cancel", `Cancel job ${which}? ${FINAL}`,
     ({ count }) => (count ? `Cancelled job ${id}.` : `Job ${id} was not cancelled: ${TOO_LATE}.`), { id });
-  const runNow = (id) => button("Run now", "reschedule", `End the delay of job ${id}?`,
+  const runNow = (id, which) => button("Run now", "reschedule", `End the delay of job ${which}?`,
     ({ count }) => (count ? `Job ${id} is ready.` : `Job ${id} was not moved: ${TOO_LATE}.`), { id, delay: 0 });
   const byState = {
-    ready: (id) => [cancel(id)],
-    delayed: (id) => [runNow(id), cancel(id)],
-    dead: (id) => [
-      button("Redrive", "redrive", `Requeue message ${id}?`, requeued, { id }),
-      button("Delete", "discard", `Delete dead letter ${id}? ${FINAL}`, deleted, { id }),
+    ready: (id, which) => [cancel(id, which)],
+    delayed: (id, which) => [runNow(id, which), cancel(id, which)],
+    dead: (id, which) => [
+      button("Redrive", "redrive", `Requeue message ${which}?`, requeued, { id }),
+      button("Delete", "discard", `Delete dead letter ${which}? ${FINAL}`, deleted, { id }),
     ],
   };
 
@@ -45,7 +54,7 @@ export function actions({ name, paused, ready, delayed, dead }, user) {
           `Delete all dead letters of “${name}” (now ${number(dead)})? ${FINAL}`, deleted, { dead: true }),
       ],
     ],
-    ofMessage: ({ id, state }) => byState[state]?.(id),
+    ofMessage: (job) => byState[job.state]?.(job.id, described(job)),
     ofCause({ cause, count }) {
       const which = `all dead letters with the cause “${escaped(cause)}” (now ${number(count)})`;
       return [

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { causes, evidence, verdict } from "./diagnosis.js";
 import { h } from "./dom.js";
-import { bytes, duration, escaped, number, plural } from "./format.js";
+import { bytes, duration, escaped, exactly, number, plural } from "./format.js";
 import * as messages from "./messages.js";
 import { actions } from "./queue_actions.js";
 import { changed } from "./route.js";
@@ -59,20 +59,20 @@ function facts(stats) {
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, `
       + `${number(stats.redelivered)} redelivered, ${number(stats.expired)} expired, `
       + `${number(stats.dropped)} dropped. Partition ${stats.partition} on ${stats.primary}.`),
-    ui.note(`Visibility timeout ${duration(visibility)}, which workers can extend. `
+    ui.note(`Visibility timeout ${exactly(visibility)}, which workers can extend. `
       + `A group runs ${plural(group_concurrency, "job")} at a time (group_concurrency). `
       + (group_order ? "" : "A job that waits for its retry holds up no other (group_order). ")
       + (max_rate ? `Jobs start at up to ${max_rate} (max_rate).` : "There is no max_rate.")
-      + (dead_retention ? ` Dead letters are kept for ${duration(dead_retention)}.` : "")),
+      + (dead_retention ? ` Dead letters are kept for ${exactly(dead_retention)}.` : "")),
   ];
 }
 
 export async function queue({ name = "", find = "" }, user) {
   const [stats, report] = await Promise.all(
     ["api/queue", "api/queue/why"].map((path) => call(path, { name })));
-  const details = evidence(stats, report);
   const buttons = actions(stats, user);
-  const [found, retrying, dead, ...waiting] = await Promise.all([
+  const [jobs, found, retrying, dead, ...waiting] = await Promise.all([
+    messages.withTasks(name, report.jobs),
     messages.found(stats, buttons, find),
     ...[messages.retrying, messages.dead, messages.ready, messages.delayed, schedules]
       .map((list) => list(stats, buttons)),
@@ -86,7 +86,7 @@ export async function queue({ name = "", find = "" }, user) {
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     facts(stats),
-    details,
+    evidence(stats, { ...report, jobs }),
     retrying,
     causes(report, buttons),
     dead,

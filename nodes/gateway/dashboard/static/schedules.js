@@ -2,18 +2,27 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { duration } from "./format.js";
+import { exactly, time } from "./format.js";
 import { body } from "./messages.js";
 import { paged } from "./pages.js";
 import * as ui from "./widgets.js";
 
 const PAGE = 10;
 
+/** The browser's time, and that of the schedule's own zone if it differs. */
+function nextRun({ next_at, timezone }) {
+  let own;
+  try {
+    own = timezone && time(next_at, timezone);
+  } catch {} // The browser does not know the zone.
+  return [ui.moment(next_at), own && own !== time(next_at) && h("small", own)];
+}
+
 const COLUMNS = [
   ui.text("Name", (row) => ui.name(row.name)),
   ui.text("Runs", ({ cron, timezone, every }) =>
-    (cron ? [h("code", cron), h("small", timezone)] : `every ${duration(every)}`)),
-  ui.field("Next run", "next_at", ui.moment),
+    (cron ? [h("code", cron), h("small", timezone)] : `every ${exactly(every)}`)),
+  ui.figure("Next run", nextRun),
   ui.text("Body", (row) => body({ ...row, body: row.body ?? row.body_base64, binary: row.body == null })),
 ];
 

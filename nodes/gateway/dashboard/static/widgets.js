@@ -1,8 +1,8 @@
 // The parts that views share: cards, tables, paging and confirmed actions.
 
 import { call } from "./api.js";
-import { $, h } from "./dom.js";
-import { duration, escaped, number, time } from "./format.js";
+import { $, h, setText } from "./dom.js";
+import { clock, duration, escaped, number, time } from "./format.js";
 import { changed, reload, rewrite, url } from "./route.js";
 
 export const UNKNOWN = "Unknown: this node has no current view of the whole cluster.";
@@ -14,6 +14,8 @@ export const cardIf = (shown, title, ...content) =>
 export const badge = (text, tone = "") => h(`span.badge.${tone}`, text);
 export const note = (text) => h("p.muted", text);
 export const warning = (text) => h("p.notice", text); // hidden while empty
+/** For a result of `callBriefly`. */
+export const ifOld = ({ oldSince }) => warning(oldSince && `These figures are old, from ${clock(oldSince)}.`);
 export const name = (text) => h("span.name", escaped(text || "–"));
 export const link = (view, name) => h("a.name", { href: url(view, { name }) }, name);
 
@@ -108,7 +110,7 @@ export function input(parameter, value, label) {
 
 function confirmed(label, question) {
   const dialog = $("dialog");
-  $("#question").textContent = question;
+  setText("#question", question);
   $("#confirm").textContent = label;
   $("#confirm").onclick = () => dialog.close("yes");
   $("#cancel").onclick = () => dialog.close();
@@ -125,7 +127,7 @@ export function action(label, { path, query, question, done, denied, danger }) {
     if (!(await confirmed(label, question))) return;
     const failed = ({ status, message }) =>
       `${label} ${status && status < 500 ? "failed" : "may not have happened"}: ${message}`;
-    $("#outcome").textContent = await call(path, query, "POST").then(done, failed);
+    setText("#outcome", await call(path, query, "POST").then(done, failed));
     clearTimeout(fading);
     fading = setTimeout(() => $("#outcome").replaceChildren(), 10000);
     reload();
