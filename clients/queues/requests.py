@@ -114,7 +114,7 @@ def field_of(setting: str) -> str:
 def _setting(name: str, value: Any) -> Any:
     if name in ("max_rate", "group_rate"):
         return _rate(name, value)
-    if name == "group_order":
+    if name in ("group_order", "keep_cancelled"):
         return check_flag(name, value)
     if name == "visibility":
         return round(check_lease(name, value) * 1e6)

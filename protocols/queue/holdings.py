@@ -15,6 +15,7 @@ from .state.table import QueueTable
 
 UNCOUNTED_DEDUP_BYTES = ALLOWANCE_BYTES
 
+RUN_WORKER = "start a worker of that queue, which records their results"
 PURGE_DEAD = (
     "redrive the dead letters, discard them with 'coterie queue purge --dead', or set the queue's"
     " dead_retention"
@@ -89,6 +90,8 @@ class _QueueHoldings:
 
     def explain(self, largest: Largest) -> Largest:
         queue = self._tables.find(largest.name)
+        if queue is not None and 2 * (count := queue.store.cancelled.count) > queue.store.count:
+            return largest._replace(detail=f", mostly in {count} cancelled tasks", step=RUN_WORKER)
         if queue is None or (dead := len(queue.store.dead)) <= len(queue.store.leased):
             return largest
         if not self._is_mostly_dead(queue):

@@ -49,6 +49,7 @@ DEFAULTS = all_values(QueueSettings(), 0) | {
     "max_rate": "",
     "group_order": True,
     "group_rate": "",
+    "keep_cancelled": False,
 }
 
 

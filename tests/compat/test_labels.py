@@ -43,7 +43,7 @@ LABELS = {
         StoredRange RecordLeases RecordedLeases WatchQueues Offers Offered DropDeadLetters
         FindMessages FoundMessages ResolveByCause DeclareSettings ConfigureSettings
         CancelMessages RescheduleMessages PutSchedule Scheduled DeleteSchedule ListSchedules
-        ScheduleList RunSchedule Retry PeekMatches ListGroups GroupList
+        ScheduleList RunSchedule Retry PeekMatches ListGroups GroupList ClaimCancelled
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

@@ -83,7 +83,12 @@ def _refuse_slips(path: str) -> None:
 
 
 LEASE_S = 10
-QUEUE_DEFAULTS = {"visibility": LEASE_S, "max_deliveries": 20, "group_order": False}
+QUEUE_DEFAULTS = {
+    "visibility": LEASE_S,
+    "max_deliveries": 20,
+    "group_order": False,
+    "keep_cancelled": True,
+}
 """One for each setting in a URL, so that a queue that has inherited it still follows the URL. A
 framework's group is a tenant, whose other tasks must not wait for one task's retry."""
 

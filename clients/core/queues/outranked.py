@@ -29,7 +29,6 @@ def outranked_warning(queue: QueueState, outranking: SomeSettings) -> str:
 def _as_arguments(some: Values, names: Iterable[str]) -> str:
     values = DEFAULTS | some
     keywords: dict[str, Any] = settings_dict(*with_values(DEFAULT_SETTINGS, values))
-    keywords["group_concurrency"] = values["group_concurrency"]
-    keywords["group_order"] = values["group_order"]
+    keywords = values | keywords
     keywords |= {name: values[name] or None for name in ("group_rate", "max_rate")}
     return ", ".join(f"{name}={keywords[name]!r}" for name in names)

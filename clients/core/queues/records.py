@@ -153,6 +153,7 @@ FIELDS = {
     "max_rate": "max_rate",
     "group_order": "group_order",
     "group_rate": "group_rate",
+    "keep_cancelled": "keep_cancelled",
 }
 """The field of `SomeSettings` for each keyword of `Client.queue`."""
 
@@ -171,6 +172,7 @@ class FullSettings(QueueSettings, frozen=True):
     max_rate: str = ""
     group_order: bool = True
     group_rate: str = ""
+    keep_cancelled: bool = False
 
     @classmethod
     def of(cls, defaults: Defaults) -> FullSettings:

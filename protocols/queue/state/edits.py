@@ -16,7 +16,7 @@ from ... import features
 from ...plugin import Moment
 from ..bounds import DELAY_MAX_US
 from ..messages import CancelMessages, Counted, RescheduleMessages
-from . import requeueing
+from . import cancelled, requeueing
 from .queue import Queue
 from .records import STEP, Record
 from .store import MessageStore
@@ -51,15 +51,15 @@ def supersede(store: MessageStore, key: str, lowest: int) -> None:
     for message in ids:
         if message in store.leased and message not in store.marked:
             store.mark(message, is_cancelled=False)
-    delete(store, ids)
+    delete(store, ids, cancelled.REPLACED)
 
 
-def delete(store: MessageStore, ids: Iterable[int], group: str = "") -> int:
+def delete(store: MessageStore, ids: Iterable[int], reason: str, group: str = "") -> int:
     """Delete the ready and delayed messages among these, and return how many."""
     count = 0
     for record in _unleased(store, ids, group):
         store.take_unleased(record)
-        store.forget(record)
+        cancelled.end(store, record, reason)
         count += 1
     return count
 
@@ -73,7 +73,7 @@ def edit(queue: Queue, moment: Moment, operation: CancelMessages | RescheduleMes
     if isinstance(operation, RescheduleMessages):
         count = _reschedule(queue, moment, _unleased(store, ids, operation.group), operation)
     else:
-        count = delete(store, ids, operation.group)
+        count = delete(store, ids, cancelled.CANCELLED, operation.group)
         count += _cancel_running(store, ids, operation.group) if operation.running else 0
     if is_paged and len(named) == most:
         return Counted(count, more=True, last=named[-1])

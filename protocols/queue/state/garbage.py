@@ -17,12 +17,13 @@ from .usage import Usage
 
 
 def free_ready(store: MessageStore) -> Iterator[None]:
-    """Detach the ready and delayed messages now, and return the steps that free them."""
+    """Detach the ready, delayed and cancelled messages now, and return the steps that free them."""
     steps = (
         _fresh(store.fresh, store.usage),
         _aside(store.aside, store.usage),
         _records(store.waiting, store.usage),
         _records(store.delayed, store.usage),
+        _records(store.cancelled, store.usage),
         _keys(store.suspects),
         store.groups.free(),
         _take_names(store, keep=store.leased.values()),
@@ -34,6 +35,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
     store.usage.add_fixed(-store.group_delays.memory)
     store.ttls.stop_timer()
     store.clear()
+    store.clear_cancelled()
     store.bytes = 0
     return _chain(steps)
 

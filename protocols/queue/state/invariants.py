@@ -20,7 +20,7 @@ from .usage import Totals, Usage
 
 def check_store(store: MessageStore) -> None:
     ready, later, dead = (dict(one.capture()) for one in (store.waiting, store.delayed, store.dead))
-    containers = (ready, later, store.leased, dead)
+    containers = (ready, later, store.leased, dead, dict(store.cancelled.capture()))
     fresh = [message for message, _ in store.fresh_rows()]
     assert len(fresh) == store.fresh.count + store.aside.fresh_count
     ids = [*fresh, *(message for container in containers for message in container)]
@@ -173,7 +173,7 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
 
 def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
-    for container in (store.waiting, store.delayed, store.dead, store.notes, store.groups):
+    for container in (*store.packable, store.groups):
         container.recount(usage)
     live = chain(store.waiting.values(), store.delayed.values(), store.leased.values())
     store.names.recount(usage, live)

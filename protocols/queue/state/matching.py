@@ -86,5 +86,6 @@ def _records(store: MessageStore, ids: Iterable[int], group: str) -> Iterator[Re
     for message in ids:
         container = store.container_of(message)
         record = store.find_fresh(message) if container is None else container[message]
-        if record is not None and group in ("", record.row.group):
+        is_job = container is not store.cancelled
+        if is_job and record is not None and group in ("", record.row.group):
             yield record

@@ -58,7 +58,7 @@ class Selected(NamedTuple):
         row, (state, key, failure, is_marked) = whole or record.row, self.facts[record.id]
         if state == "dead" and failure is not None:
             record, failure = notes.join(record, failure, note)
-        reason = _full_reason(record, failure) if state == "dead" else ""
+        reason = _full_reason(record, failure) if state in ("dead", "cancelled") else ""
         due_us = record.due_us if state == "delayed" else 0
         return PeekedRow(
             record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
@@ -78,7 +78,10 @@ def peek(store: MessageStore, query: Peek | PeekMatches, moment: Moment, now_us:
     elif query.id or query.key or query.group:
         (records, next_delayed), shows_all = matching.found(store, query, moment), True
     else:
-        (records, next_delayed), shows_all = _page(store, query, moment), query.dead
+        (records, next_delayed), shows_all = (
+            _page(store, query, moment),
+            query.dead or query.cancelled,
+        )
     facts = {record.id: _facts(store, record.id, now_us) for record in records}
     found = filter(None, map(store.note_of, records)) if store.notes.count else ()
     records += [note for note in found if not store.shared.is_unreadable(note.row)]
@@ -90,7 +93,9 @@ def _page(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
     count = min(query.count, STEP)
     soonest: list[Record] = []
     live = _next(store, moment)
-    if query.retrying:
+    if query.cancelled:
+        live = iter(store.cancelled.values())
+    elif query.retrying:
         live = _retrying(store)
     elif query.soonest:
         soonest = _soonest(store, query, count + 1)
@@ -126,7 +131,10 @@ def _within_bounds(
 
 
 def _facts(store: MessageStore, message: int, now_us: int) -> _Facts:
-    states = ("leased", store.leased), ("delayed", store.delayed), ("dead", store.dead)
+    states = (
+        ("leased", store.leased), ("delayed", store.delayed), ("dead", store.dead),
+        ("cancelled", store.cancelled),
+    )  # fmt: skip
     state = next((name for name, ids in states if message in ids), "ready")
     failure = None
     if cause := store.causes.get(message):

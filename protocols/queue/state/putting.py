@@ -27,6 +27,7 @@ from ..messages import (
     Stored,
 )
 from . import edits
+from .cancelled import REPLACED
 from .overflow import REPEAT, Overflow
 from .queue import TOO_LARGE, Queue
 from .records import BULK_MIN, STEP, Batch, DedupEntry, Record, SealedRow, size
@@ -140,7 +141,7 @@ class _RowByRow:
         most = STEP + len(rows)
         waiting = list(islice((one for one in named if one not in store.leased), most + 1))
         if len(waiting) > most:
-            edits.delete(store, waiting[: edits.SELECTED_MAX])
+            edits.delete(store, waiting[: edits.SELECTED_MAX], REPLACED)
             return True
         left = STEP
         for message in waiting:

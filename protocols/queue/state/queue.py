@@ -104,6 +104,7 @@ class Queue:
         if dead_retention_us != self.store.dead_retention_us:
             self.store.set_dead_retention(dead_retention_us)
         set_group_rules(self.store, values["group_concurrency"], values["group_order"])
+        self.store.keeps_cancelled = values["keep_cancelled"]
         if (rate := values["max_rate"]) != self.max_rate:
             self.pace = Pace(rate) if rate else None
         if (rate := values["group_rate"]) != self.store.paces.rate:

@@ -38,7 +38,7 @@ from ..messages import (
     Settlement,
     clip,
 )
-from . import dead_letters
+from . import cancelled, dead_letters
 from .causes import EXPIRED, NAME_BYTES_MAX, Cause
 from .lease_runs import RUN_MIN, plain_run
 from .queue import Queue
@@ -128,11 +128,11 @@ def _keep_cause(store: MessageStore, moment: Moment, row: Settlement, worker: st
 
 def _end_lease(store: MessageStore, record: Record) -> bool:
     """Take a leased record, and return whether it lives on."""
-    is_marked = record.id in store.marked
+    mark = store.marked.get(record.id)
     store.take_leased(record)
-    if is_marked:
-        store.forget(record)
-    return not is_marked
+    if mark is not None:
+        cancelled.end(store, record, cancelled.CANCELLED if mark else cancelled.REPLACED)
+    return mark is None
 
 
 def _settle_current(

@@ -34,7 +34,7 @@ from .records import (
     size,
 )
 from .sealed import SealedBatch
-from .store import MessageStore, Shared
+from .store import NO_CLAIM, MessageStore, Shared
 from .stored_records import restored, stored, stored_reason
 from .turns import set_turn
 
@@ -47,7 +47,7 @@ ENCODED_BYTES = 40
 PART_NAMES, NAME_COST = 100, CHUNK_BYTES // CHUNK_RECORDS
 """Keys or groups in one part, and the bytes for which each counts besides its text."""
 
-WAITING, DELAYED, LEASED, DEAD, NOTES = 0, 1, 2, 3, 4
+WAITING, DELAYED, LEASED, DEAD, NOTES, CANCELLED = 0, 1, 2, 3, 4, 5
 
 
 class QueuePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -184,6 +184,13 @@ class GroupPacesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     groups: list[tuple[str, int, bool]]
 
 
+class ClaimPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
+    """Only for a queue that has a `MessageStore.cancelled_claim`."""
+
+    client: int
+    until_us: int
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -207,6 +214,7 @@ Part: TypeAlias = (
     | MarkPart
     | UngroupedTurnsPart
     | GroupPacesPart
+    | ClaimPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -235,6 +243,7 @@ class Copy(msgspec.Struct, gc=False):
     ungrouped_turns: Mapping[int, int]
     paced: dict[str, Paced]
     throttled: dict[str, None]
+    cancelled_claim: tuple[int, int]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -258,6 +267,7 @@ def _copy(queue: Queue) -> Copy:
         leased,
         _values(store.dead),
         _values(store.notes),
+        _values(store.cancelled),
     )
     return Copy(
         head=head,
@@ -273,6 +283,7 @@ def _copy(queue: Queue) -> Copy:
         dead_retention_us=queue.store.dead_retention_us,
         keys=chain(store.names.keys.capture(), store.dead_names.keys.capture()),
         marked=list(store.marked.items()),
+        cancelled_claim=store.cancelled_claim,
         ungrouped_turns=store.turns,
         paced=store.paces.groups.copy(),
         throttled=store.paces.throttled.copy(),
@@ -367,6 +378,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             yield from chunks.add_whole(StartPart(*start), 0)
         for message, is_cancelled in copy.marked:
             yield from chunks.add_whole(MarkPart(message, is_cancelled), 0)
+        if copy.cancelled_claim != NO_CLAIM:
+            chunks.add(ClaimPart(*copy.cancelled_claim))
         if copy.ungrouped_turns:
             chunks.add(UngroupedTurnsPart(dict(copy.ungrouped_turns)))
         yield from _keys(chunks, iter(copy.keys))
@@ -555,6 +568,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             names.add_key(message, key)
     elif type(part) is MarkPart:
         store.mark(part.id, is_cancelled=part.is_cancelled)
+    elif type(part) is ClaimPart:
+        store.cancelled_claim = part.client, part.until_us
     elif type(part) is UngroupedTurnsPart:
         store.turns = part.turns
     elif type(part) is TurnsPart:
@@ -577,7 +592,7 @@ def _restore_messages(queue: Queue, part: Part) -> None:
 
 
 def _completed(place: int, records: Iterable[Record]) -> list[Record]:
-    is_dead = place == DEAD
+    is_dead = place in (DEAD, CANCELLED)
     return [
         restored(one, is_dead=is_dead) if one.reason or one.row.delay_us < 0 else one
         for one in records
@@ -606,11 +621,15 @@ def _may_put_all(place: int, records: list[Record]) -> bool:
     """Whether none of them needs an index of leases, groups or suspects."""
     if place in (WAITING, DELAYED):
         return not any(record.row.group or record.suspicion for record in records)
-    return place != LEASED
+    return place in (DEAD, NOTES)
 
 
 def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:
-    puts = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead, store.put_note)
+    puts = (
+        store.put_waiting, store.put_delayed, store.put_leased, store.put_dead, store.put_note,
+        store.put_cancelled,
+    )  # fmt: skip
+    add = store.usage.add_record if place == CANCELLED else store.add  # It has left its group.
     for record in records:
-        store.add(record)
+        add(record)
         puts[place](record)

@@ -2,10 +2,11 @@
 
 Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
 messages are in `fresh` (batches) or `waiting` (individual records), and `turns.py` ranks the
-records. Ready messages whose bodies cannot be read wait in `aside`.
+records. Ready messages whose bodies cannot be read wait in `aside`. Those that will never run may
+wait in `cancelled`.
 
-`fresh`, `waiting`, `aside`, `delayed`, `leased`, `marked`, `dead`, `notes`, `causes` and the keys
-are replicated state, including their order, and so are the turns. Everything else is derived.
+`fresh`, `waiting`, `aside`, `delayed`, `leased`, `marked`, `dead`, `notes`, `causes`, `cancelled`
+and the keys are replicated state, in their order, and so are the turns. The rest is derived.
 So is which records are packed: replicas may differ in that, and no outcome depends on it.
 
 Most queues never need most containers, which take 8 KiB even when empty. So a store shares the
@@ -56,6 +57,8 @@ from .usage import Totals, Usage
 SUSPECTS_MAX = 10_000
 """Suspects that may wait behind other messages. An excess goes first, so that it can shrink while
 the backlog stays on disk."""
+
+NO_CLAIM = (0, 0)
 
 _EMPTY: Mapping[int, Any] = MappingProxyType({})
 
@@ -121,13 +124,13 @@ class MessageStore:
     """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
 
     __slots__ = (
-        "aside", "behind_delay", "bytes", "causes", "clients", "dead", "dead_names", "dead_order",
-        "dead_retention_us", "dead_timer", "delayed", "delays", "fresh", "further",
-        "group_concurrency", "group_delays", "group_order", "groups", "heads", "holders",
-        "in_flight", "is_ordered", "leased", "marked", "name", "names", "notes", "order", "paces",
-        "pinned", "pinned_bytes", "ready_times", "retrying", "returned", "running", "shared",
-        "streams", "suspects", "suspects_held", "throttled_heads", "ttls", "turns", "usage",
-        "waiting",
+        "aside", "behind_delay", "bytes", "cancelled", "cancelled_claim", "causes", "clients",
+        "dead", "dead_names", "dead_order", "dead_retention_us", "dead_timer", "delayed", "delays",
+        "fresh", "further", "group_concurrency", "group_delays", "group_order", "groups", "heads",
+        "holders", "in_flight", "is_ordered", "keeps_cancelled", "leased", "marked", "name",
+        "names", "notes", "order", "paces", "pinned", "pinned_bytes", "ready_times", "retrying",
+        "returned", "running", "shared", "streams", "suspects", "suspects_held", "throttled_heads",
+        "ttls", "turns", "usage", "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
@@ -144,7 +147,10 @@ class MessageStore:
         self.leased: dict[int, Record] = {}
         self.marked = UNUSED.marked
         """The leased messages that never start again. True if cancelled, and False if replaced."""
-        self.dead = self.notes = UNUSED.records
+        self.keeps_cancelled = False
+        self.dead = self.notes = self.cancelled = UNUSED.records
+        self.cancelled_claim = NO_CLAIM
+        """The client that reads `cancelled`, and until which log time no other may."""
         self.dead_order = UNUSED.pairs
         """The id of each dead letter. As in `ready_times`, the second number is unused."""
         self.dead_retention_us = 0
@@ -222,7 +228,7 @@ class MessageStore:
     @property
     def count(self) -> int:
         """All messages."""
-        return self.length + len(self.leased) + self.dead.count
+        return self.length + len(self.leased) + self.dead.count + self.cancelled.count
 
     # --- containers -----------------------------------------------------------------------------
 
@@ -645,6 +651,17 @@ class MessageStore:
             self.dead_timer = (died_us + self.dead_retention_us, first.id)
             self.shared.retention.add(*self.dead_timer, self)
 
+    # --- cancelled ------------------------------------------------------------------------------
+
+    def put_cancelled(self, record: Record) -> None:
+        if self.cancelled is UNUSED.records:
+            self.cancelled = PagedMap(NOTES, self.usage)
+        self.cancelled.add(record.id, record)
+
+    def clear_cancelled(self) -> None:
+        """Detach the cancelled messages."""
+        self.cancelled, self.cancelled_claim = UNUSED.records, NO_CLAIM
+
     # --- sealing --------------------------------------------------------------------------------
 
     def seal(self, builder: FileBuilder, ids: Sequence[int]) -> None:
@@ -680,14 +697,19 @@ class MessageStore:
 
     def pack(self, sealed: int = 0) -> None:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
-        for container in (self.waiting, self.delayed, self.dead, self.notes, self.causes.dead):
+        for container in (*self.packable, self.causes.dead):
             container.pack(sealed)
         self.names.keys.pack()
         self.dead_names.keys.pack()
         self.trim()
 
+    @property
+    def packable(self) -> tuple[PagedMap[Record], ...]:
+        """The containers of all records but the leased ones."""
+        return self.waiting, self.delayed, self.dead, self.notes, self.cancelled
+
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
-        for container in (self.leased, self.waiting, self.delayed, self.dead, self.notes):
+        for container in (self.leased, *self.packable):
             if message in container:
                 return container
         return None
@@ -791,5 +813,5 @@ class MessageStore:
                 yield from enumerate(batch.rows, batch.first)
 
     def records(self) -> Iterator[Record]:
-        for container in (self.waiting, self.delayed, self.leased, self.dead, self.notes):
+        for container in (self.leased, *self.packable):
             yield from container.values()

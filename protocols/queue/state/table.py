@@ -27,6 +27,7 @@ from ..messages import (
     STALE,
     CancelMessages,
     CauseCounts,
+    ClaimCancelled,
     Compact,
     ConditionStatus,
     Configure,
@@ -91,6 +92,7 @@ from ..messages import (
 from ..migration.operations import EndDelays
 from ..settings import Sources
 from . import (
+    cancelled,
     dead_letters,
     edits,
     expiring,
@@ -131,6 +133,7 @@ _CHANGES: dict[type[Any], Callable[[Queue, Moment, Any], Result]] = {
     Redrive: dead_letters.redrive,
     ResolveByCause: dead_letters.resolve_by_cause,
     Discard: lambda queue, _, discard: Counted(dead_letters.discard(queue.store, discard.ids)),
+    ClaimCancelled: lambda queue, moment, claim: cancelled.claim(queue.store, moment, claim),
     DropDeadLetters: old_entries.drop_dead_letters,
     EndDelays: old_entries.end_delays,
 }

@@ -157,12 +157,21 @@ class Twins:
             model.pace = Pace(rate) if rate else None
         limits = {"group_concurrency": model.group_concurrency, "group_order": model.group_order}
         model.group_rate = limits["group_rate"] = self.pick(["", "", "1/2s", "1/s", "60/s"])
+        model.keep_cancelled = limits["keep_cancelled"] = self.pick([True, False])
         self.apply(m.ConfigureSettings("q", m.SomeSettings(max_rate=rate, **limits)))
 
     def operate(self):
         ids = tuple(job.id for job in self.model.at("dead")[::2])
         redrives = [m.Redrive("q"), m.Redrive("q", ids)] * 2
         self.compare(self.pick([*redrives, m.Discard("q", ids), m.Purge("q"), m.Purge("q", True)]))
+
+    def record_cancelled(self):
+        model, page = self.model, self.one.peek(m.Peek("q", 2, cancelled=True)).messages
+        assert len(page) == min(2, len(model.cancelled))
+        assert all(one.reason == model.cancelled.pop(one.id) for one in page)
+        assert not any(self.one.peek(m.Peek("q", id=one.id)).messages for one in page)
+        left = self.apply(m.ClaimCancelled("q", tuple(one.id for one in page)))
+        assert left.count == len(model.cancelled)
 
     def seal(self):
         self.apply(self.one.sealing(self.pick([1, 50, 1_000]), self.pick([1, 1_000])))
@@ -191,7 +200,7 @@ class Twins:
 
     STEPS = (
         *[put, lease, settle] * 4, *[pass_time, retry] * 2, settle_a_run, recall, cancel,
-        reschedule, configure, limit, operate, seal, restore, select,
+        reschedule, configure, limit, operate, seal, restore, select, record_cancelled,
     )  # fmt: skip
 
     def check(self):

@@ -58,7 +58,7 @@ class JobModel:
 
     `turns` is by group, or by priority for the jobs without a group. `dedup` has the id and the
     time of each `dedup_id`. With a `group_rate`, `planned_ns` has the time for which each group's
-    last lease was planned.
+    last lease was planned. With `keep_cancelled`, `cancelled` says why each stopped job ended.
     """
 
     settings: m.QueueSettings
@@ -71,6 +71,8 @@ class JobModel:
     group_rate: str = ""
     planned_ns: dict[str, int] = field(default_factory=dict)
     throttled: dict[str, None] = field(default_factory=dict)
+    keep_cancelled: bool = False
+    cancelled: dict[int, str] = field(default_factory=dict)
     dedup: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)
     counts: Counter[str] = field(default_factory=Counter)
     now: Moment = field(default_factory=Moment, compare=False)
@@ -144,6 +146,12 @@ class JobModel:
         self.counts.update([counted_as] if counted_as else [])
         self.jobs.pop(job.id, None)
         self._set_turn(job.group, self.turns.get(job.group, 0))
+
+    def _end(self, job: Job, reason: str) -> None:
+        """Delete a job that was cancelled or replaced."""
+        self._delete(job)
+        if self.keep_cancelled:
+            self.cancelled = self.cancelled | {job.id: reason}
 
     def _move(self, job: Job, state: State, due_us: int = 0) -> None:
         self._delete(job)
@@ -333,8 +341,10 @@ class JobModel:
             elif not (is_running and job.has_begun):
                 self._begin(job)
                 self._move(job, "running", self.now.time_us + self.settings.visibility_us)
-        elif row.verb == m.ACK or job.mark:
-            self._delete(job, "acked" if row.verb == m.ACK else "")
+        elif row.verb == m.ACK:
+            self._delete(job, "acked")
+        elif job.mark:
+            self._end(job, job.mark)
         elif row.verb == m.RELEASE:
             job.deliveries -= job.has_begun
             self._give_back(job, row.argument_us)
@@ -352,8 +362,10 @@ class JobModel:
         job = self._leased_with(retry.id, retry.token)
         if job is None or job.state == "dead":
             return [m.STALE]
-        self._delete(job)
-        if not job.mark:
+        if job.mark:
+            self._end(job, job.mark)
+        else:
+            self._delete(job)
             self._begin(job)
             job.body, job.size, job.given_due_us = (
                 retry.row.body,
@@ -372,7 +384,7 @@ class JobModel:
         own = [job for job in self.at("running") if job.holder == (recall.client, recall.consumer)]
         prefetched = [job for job in own if not job.has_begun and job.token <= recall.up_to]
         for job in prefetched:
-            self._delete(job) if job.mark else self._give_back(job)
+            self._end(job, job.mark) if job.mark else self._give_back(job)
         return len(prefetched)
 
     # --- time ---
@@ -389,8 +401,10 @@ class JobModel:
                 continue
             elif job.state == "delayed":
                 self._come_due(job, count)
-            elif job.state == "ready" or job.mark:
-                self._delete(job, "" if job.mark else "expired")
+            elif job.mark:
+                self._end(job, job.mark)
+            elif job.state == "ready":
+                self._delete(job, "expired")
             else:
                 self._lose_lease(job)
             count += 1
@@ -420,7 +434,7 @@ class JobModel:
 
     def _stop(self, job: Job, mark: Literal["replaced", "cancelled"]) -> None:
         if job.state != "running":
-            self._delete(job)
+            self._end(job, mark)
         elif job.mark != "cancelled":
             job.mark = mark
 
@@ -463,6 +477,7 @@ class JobModel:
         if purge.dead:
             return self.discard(m.Discard("", tuple(self.jobs)))
         self.turns.clear()
+        self.cancelled = {}
         return self._delete_all(self.at("ready", "delayed"))
 
     def _delete_all(self, jobs: list[Job]) -> int:

@@ -53,6 +53,8 @@ def model_of(queue: Queue) -> JobModel:
         store.paces.rate,
         {name: paced.planned_ns for name, paced in store.paces.groups.items()},
         dict(store.paces.throttled),
+        store.keeps_cancelled,
+        {one.id: one.reason for one in store.cancelled.values()},
         {entry.dedup_id: (entry.id, entry.at_us) for entry in queue.dedup.entries},
         Counter({name: getattr(queue, name) for name in COUNTS}),
     )
@@ -102,6 +104,8 @@ def difference(expected: JobModel, found: JobModel) -> str:
         return f"the model has the turns {expected.turns}, the queue {found.turns}"
     if expected.counts != found.counts:
         return f"the model counts {expected.counts}, the queue {found.counts}"
+    if expected.cancelled != found.cancelled:
+        return f"the model keeps {expected.cancelled}, the queue {found.cancelled}"
     return "" if expected == found else "their settings or their groups' paces differ"
 
 

@@ -10,6 +10,7 @@ import contextlib
 from typing import Any
 
 from .....clients.errors import CoterieError, Full, KeyExists, Unsupported
+from .....clients.queues.cancelled import next_cancelled
 from .....clients.queues.message import AsyncMessage
 from .....clients.queues.requests import datetime_of
 from .....protocols.versions import CLUSTER_VERSION
@@ -76,8 +77,10 @@ class JobMixer:
             group_order=pick((True, False)),
             group_concurrency=pick((1, 1, 2)),
             group_rate=pick((None, None, "3/s", "80/s")),
+            keep_cancelled=pick((True, False)),
             on_full=pick(("reject", "drop_oldest")),
         )
+        await next_cancelled(queue, await next_cancelled(queue, []))
         await (queue.redrive() if self._process.chance(0.5) else queue.purge(dead=True))
 
     async def _consume(self) -> None:

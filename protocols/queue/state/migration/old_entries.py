@@ -8,6 +8,7 @@ from ....plugin import Moment, Result
 from ...messages import IDS_PER_OPERATION, Counted, DropDeadLetters, Processed, Put, Stored
 from ...migration.operations import EndDelays
 from .. import dead_letters, edits, putting
+from ..cancelled import REPLACED
 from ..overflow import Overflow
 from ..queue import Queue
 from ..records import STEP, DedupEntry, size
@@ -33,7 +34,7 @@ def put_with_key(queue: Queue, moment: Moment, put: Put) -> Result:
             refused := overflow.make_room(1, size(row))
         ):
             return refused
-        edits.delete(store, [record.id for record in held])
+        edits.delete(store, [record.id for record in held], REPLACED)
         message = moment.number * IDS_PER_OPERATION
         store.own_names().add_key(message, put.key)
         putting.put_record(queue, message, row, moment, row.delay_us)
