@@ -313,8 +313,13 @@ def options_of_many(
     given = list(islice(keys, count + 1))
     if len(given) != count:
         raise ValueError(f"put_many needs one key, or None, for each of its {count} bodies")
-    options = [row_options(key, "keep" if key is None else if_exists, is_at) for key in given]
-    check_distinct(options)
+    code, without_key = row_options("a key", if_exists).if_exists, RowOptions(is_at=is_at)
+    options = [
+        without_key if key is None else RowOptions(identifier("key", key), code, is_at)
+        for key in given
+    ]
+    if code == RAISE:
+        check_distinct(options)
     return tuple(options)
 
 

@@ -65,13 +65,11 @@ class Names:
     def add_new_keys(self, keys: Mapping[str, int]) -> bool:
         """As `add_key` for each key with its message. Add none, and return False, if one of them
         may be here already."""
-        hashes = list(map(hash_of, keys))
-        if self._by_key.count and any(map(self._by_key.find, hashes)):
+        ids = list(keys.values())
+        if not self._by_key.add_new(list(map(hash_of, keys)), ids):
             return False
         self._usage.add_fixed(sum(map(_memory, keys)) + INDEX_BYTES * len(keys))
-        self.keys.extend(list(keys.values()), list(keys))
-        for pair in zip(hashes, keys.values(), strict=True):
-            self._by_key.add(*pair)
+        self.keys.extend(ids, list(keys))
         return True
 
     def add_group(self, record: Record) -> None:

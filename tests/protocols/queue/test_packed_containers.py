@@ -43,6 +43,17 @@ def test_pairs_are_a_sorted_list(seed, monkeypatch):
         assert (list(packed), len(packed)) == (model, len(model))
 
 
+def test_new_pairs_are_added_all_or_none(monkeypatch):
+    monkeypatch.setattr(pairs, "CHUNK", 4)
+    source, model, packed = random.Random(1), {}, pairs.SortedPairs("QQ")
+    for minor in range(200):
+        majors = [source.randrange(300) for _ in range(3)]
+        are_new = len({*majors} - model.keys()) == 3
+        assert packed.add_new(majors, [minor] * 3) == are_new
+        model |= dict.fromkeys(majors if are_new else (), minor)
+        assert (list(packed), len(packed)) == (sorted(model.items()), len(model))
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_names_are_a_sorted_dict(seed, monkeypatch):
     monkeypatch.setattr(names, "CHUNK", 4)

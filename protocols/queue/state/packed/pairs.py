@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 CHUNK = 512
 """Chunks have between a quarter of this length and twice this length, unless there is only one."""
@@ -95,6 +95,27 @@ class SortedPairs:
         minors.insert(slot, minor)
         if len(majors) > 2 * CHUNK:
             self._split(place)
+
+    def add_new(self, majors: Sequence[int], minors: Sequence[int]) -> bool:
+        """Add pairs with one search each. Add none, and return False, if a major would repeat."""
+        chunks, bounds = self._chunks, self._bounds
+        for added, (major, minor) in enumerate(zip(majors, minors, strict=True)):
+            if not chunks:
+                self.add(major, minor)
+                continue
+            place = bisect_left(bounds, (major, 0))
+            own_majors, own_minors = chunks[place]
+            slot, length = bisect_left(own_majors, major), len(own_majors)
+            if slot < length and own_majors[slot] == major:
+                for pair in zip(majors[:added], minors, strict=False):
+                    self.remove(*pair)
+                return False
+            own_majors.insert(slot, major)
+            own_minors.insert(slot, minor)
+            self.count += 1
+            if length >= 2 * CHUNK:
+                self._split(place)
+        return True
 
     def add_all(self, unsorted: Iterable[tuple[int, int]]) -> None:
         """Add pairs. Those that belong between the same two neighbours are inserted together."""
