@@ -169,14 +169,17 @@ def schedule(name: str, schedule: str, body: str, as_json: bool, **options: Any)
 @click.argument("name")
 @json_option("Print a JSON list.")
 def schedules(name: str, as_json: bool) -> None:
-    """List the schedules of the queue NAME with their next runs."""
+    """List the schedules of the queue NAME with their next and last runs."""
     with existing(name) as queue:
         found = queue.schedules()
     if as_json:
         echo_json([_schedule_json(one) for one in found])
         return
-    rows = [(one.name, _times(one), local_time(one.next_at), preview(one.body)) for one in found]
-    table(("SCHEDULE", "RUNS", "NEXT", "BODY"), rows)
+    rows = [
+        (one.name, _times(one), local_time(one.next_at), preview(one.body), _last_run(one))
+        for one in found
+    ]
+    table(("SCHEDULE", "RUNS", "NEXT", "BODY", "LAST"), rows)
 
 
 @click.command()
@@ -198,10 +201,17 @@ def _times(stored: Schedule) -> str:
     return f"{stored.cron} ({stored.timezone})" if stored.cron else f"every {stored.every:.12g} s"
 
 
+def _last_run(stored: Schedule) -> str:
+    if (run := stored.last_run) is None:
+        return "-"
+    return f"{local_time(run.at)} {': '.join(filter(None, (run.outcome, run.failure)))}"
+
+
 def _schedule_json(stored: Schedule) -> dict[str, Any]:
     fields = stored._asdict()
     body = bytes_field("body", fields.pop("body"))
-    return fields | body
+    last_run = {"last_run": stored.last_run._asdict()} if stored.last_run else {}
+    return fields | body | last_run
 
 
 JOB_COMMANDS = (find, delayed, cancel, reschedule, schedule, schedules, unschedule)

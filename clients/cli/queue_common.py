@@ -17,6 +17,7 @@ from .values import Seconds, Time
 if TYPE_CHECKING:
     from ..queues.message import Message
     from ..queues.queue import Queue
+    from ..queues.tasks.envelopes import Task
     from ..queues.views import PeekedMessage
 
 PREVIEW_CHARS = 60
@@ -108,9 +109,17 @@ def to_json(message: Message | PeekedMessage) -> dict[str, Any]:
     for name in ("token", "priority", "group", "reason", "state", "due_at", "key", "is_marked"):
         if getattr(message, name, None):
             shown[name] = getattr(message, name)
+    if task := task_of(message):
+        shown["task"] = task._asdict()
     if failure := getattr(message, "failure", None):
         shown["failure"] = failure._asdict()
     return shown
+
+
+def task_of(message: Message | PeekedMessage) -> Task | None:
+    from ..queues.tasks.envelopes import decode
+
+    return decode(message.body, message.headers, message.enqueued_at)
 
 
 def _age(message: PeekedMessage) -> str:
@@ -118,7 +127,10 @@ def _age(message: PeekedMessage) -> str:
 
 
 def preview(body: bytes) -> str:
-    text = body.decode(errors="replace")
+    """Return the start of a task's call, or else of the body."""
+    from ..queues.tasks.envelopes import decode
+
+    text = task.call if (task := decode(body, {})) else body.decode(errors="replace")
     text = "".join(letter if letter.isprintable() else "\N{MIDDLE DOT}" for letter in text)
     return text if len(text) <= PREVIEW_CHARS else f"{text[: PREVIEW_CHARS - 1]}…"
 
@@ -130,7 +142,7 @@ def local_time(unix_time: float) -> str:
 def echo_messages(
     messages: Sequence[PeekedMessage], *, dead: bool = False, shows_state: bool = False
 ) -> None:
-    """Print a table. Due times, keys and failures get columns only if a message has one."""
+    """Print a table. Due times, tasks, keys and failures get columns only if a message has one."""
     from .queue_report import failure_cells
 
     columns = {
@@ -142,8 +154,12 @@ def echo_messages(
         columns["STATE"] = [one.state + ", marked" * one.is_marked for one in messages]
     if any(one.due_at for one in messages):
         columns["DUE"] = [local_time(one.due_at) if one.due_at else "-" for one in messages]
-    if any(one.key for one in messages):
-        columns["KEY"] = [one.key or "-" for one in messages]
+    tasks = list(map(task_of, messages))
+    if any(tasks):
+        columns["TASK"] = [task.id if task else "-" for task in tasks]
+    keys = [(task or one).key for task, one in zip(tasks, messages, strict=True)]
+    if any(keys):
+        columns["KEY"] = [key or "-" for key in keys]
     if dead:
         columns["REASON"] = [one.reason for one in messages]
     columns["BODY"] = [preview(one.body) for one in messages]

@@ -10,6 +10,7 @@ import click
 
 from ..queues.diagnosis import duration
 from ..queues.report import Backlog, QueueReport, Worker, describe_failure
+from ..queues.tasks.envelopes import decode
 from ..queues.views import GroupBacklog, PeekedMessage
 from .common import escaped, table
 
@@ -61,8 +62,12 @@ def echo_backlogs(groups: Sequence[Backlog | GroupBacklog]) -> None:
 
 
 def echo_failures(title: str, messages: Sequence[PeekedMessage]) -> None:
-    rows = [(message.id, message.deliveries, *failure_cells(message)) for message in messages]
-    _section(title, ("ID", "DELIVERIES", "FAILED", "WORKER", "CAUSE"), rows)
+    head: tuple[str, ...] = ("ID", "DELIVERIES", "FAILED", "WORKER", "CAUSE")
+    rows: list[tuple[object, ...]] = [(m.id, m.deliveries, *failure_cells(m)) for m in messages]
+    if any(tasks := [decode(message.body, {}) for message in messages]):
+        calls = [task.call if task else "" for task in tasks]
+        head, rows = (*head, "TASK"), [(*row, call) for row, call in zip(rows, calls, strict=True)]
+    _section(title, head, rows)
 
 
 def failure_cells(message: PeekedMessage) -> tuple[str, str, str]:

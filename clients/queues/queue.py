@@ -107,7 +107,7 @@ from .requests import (
     settings_of,
     unix_time_us,
 )
-from .schedules import Schedule, describe_schedule, schedule_row
+from .schedules import Schedule, describe_schedule, describe_schedules, schedule_row
 from .selection import parse_after, parse_id, selection
 from .sharing import join_put, leave_put
 from .views import GroupBacklog, PeekedMessage, group_backlog, peeked, stats_dict
@@ -651,7 +651,7 @@ class AsyncQueue(Named):
         while page.more:
             query = ListSchedules(self.name, found[-1].name if found else "")
             page = await self._request(query, ScheduleList, ScheduleList(()))
-            found += [describe_schedule(one, self._loads) for one in page.schedules]
+            found += describe_schedules(page, self._loads)
         return found
 
     async def unschedule(self, name: str) -> bool:

@@ -9,22 +9,23 @@ from zoneinfo import ZoneInfo
 from msgspec.structs import replace
 
 from ...protocols.queue.bounds import EVERY_MIN_US, SCHEDULE_BODY_BYTES_MAX
-from ...protocols.queue.messages import Row, ScheduleRow
+from ...protocols.queue.messages import Row, RunRow, ScheduleList, ScheduleRow
 from ..arguments import Duration, check_name, check_seconds
 from ..codecs import Loads
 from ..errors import TooLarge
 from .views import decoded
 
 
-class Schedule(NamedTuple):
-    """A message that the cluster puts again and again. `next_at` is the next run's Unix time.
+class LastRun(NamedTuple):
+    """See `Schedule`."""
 
-    ```python
-    for schedule in queue.schedules():
-        print(schedule.name, schedule.cron or schedule.every, schedule.next_at)
-    ```
-    """
+    id: str
+    at: float
+    outcome: str
+    failure: str | None
 
+
+class _ScheduleFields(NamedTuple):
     name: str
     body: Any
     cron: str | None
@@ -35,6 +36,24 @@ class Schedule(NamedTuple):
     priority: int
     group: str | None
     headers: dict[str, str]
+
+
+class Schedule(_ScheduleFields):
+    """A message that the cluster puts again and again. `next_at` is the next run's Unix time.
+
+    In the result of `schedules`, `last_run` has the `id` of the last run's message, the Unix time
+    `at` for which it was scheduled, its `outcome` and the text of its `failure`. It is None before
+    the first run. The outcome is "waiting", "running", "retrying", "succeeded" or "failed". It is
+    "removed" if the run was cancelled or dropped, and "acknowledged" if its worker reports none.
+
+    ```python
+    for schedule in queue.schedules():
+        print(schedule.name, schedule.cron or schedule.every, schedule.next_at)
+    ```
+    """
+
+    # It is not part of the tuple, which programs may unpack.
+    last_run: LastRun | None = None
 
 
 def schedule_row(
@@ -70,6 +89,17 @@ def zone_name(timezone: str | tzinfo | None) -> str | None:
     if not (isinstance(name, str) or timezone is None):
         raise TypeError(f"timezone must be a name or a ZoneInfo, not {timezone!r:.100}")
     return name if isinstance(name, str) else None
+
+
+def describe_schedules(page: ScheduleList, loads: Loads | None) -> list[Schedule]:
+    schedules = [describe_schedule(one, loads) for one in page.schedules]
+    for schedule, run in zip(schedules, page.last_runs, strict=False):  # A 0.9 leader sends none.
+        schedule.last_run = None if run is None else _last_run(run)
+    return schedules
+
+
+def _last_run(run: RunRow) -> LastRun:
+    return LastRun(str(run.id), run.due_us / 1e6, run.outcome, run.failure or None)
 
 
 def describe_schedule(stored: ScheduleRow, loads: Loads | None) -> Schedule:

@@ -10,7 +10,7 @@ import msgspec
 
 from ....clients.queues.keyed import KeyedQueue
 from ....clients.queues.queue import AsyncQueue
-from ....clients.queues.schedules import Schedule, describe_schedule
+from ....clients.queues.schedules import Schedule, describe_schedules
 from ....clients.queues.tasks.envelopes import decode
 from ....protocols.queue.bounds import EVERY_MIN_US, LATER_MAX_US
 from ....protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
@@ -74,6 +74,16 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
     group: Label | None = None
 
 
+class ScheduleRun(msgspec.Struct):
+    """The message `id` that was put for the Unix time `at`. `outcome` is "waiting", "running",
+    "retrying", "succeeded", "failed", "removed", or "acknowledged" if the worker reports none."""
+
+    id: str
+    at: float
+    outcome: str
+    failure: str | None
+
+
 class StoredSchedule(msgspec.Struct, omit_defaults=True):
     """`next_at` is the next run's Unix time. A body that is not UTF-8 is in `body_base64`."""
 
@@ -89,6 +99,7 @@ class StoredSchedule(msgspec.Struct, omit_defaults=True):
     body: str | None = None
     body_base64: str | None = None
     task: FrameworkTask | None = None
+    last_run: ScheduleRun | None = None
 
 
 class SchedulePage(msgspec.Struct, omit_defaults=True):
@@ -171,7 +182,7 @@ class JobRoutes:
         page: ScheduleList = await queue._request(listing, ScheduleList, ScheduleList(()))
         if not page.schedules:
             await require_queue(queue)
-        items = [_shown(describe_schedule(one, None)) for one in page.schedules]
+        items = [_shown(one) for one in describe_schedules(page, None)]
         return Response(SchedulePage(items, items[-1].name if page.more else None))
 
     @route("POST /api/queue/schedule/run", ExtraRun, NAME, SCHEDULE, errors=ERRORS)
@@ -236,6 +247,8 @@ def _missing(parameter: str) -> HttpError:
 
 def _shown(schedule: Schedule) -> StoredSchedule:
     fields = schedule._asdict()
+    if schedule.last_run:
+        fields["last_run"] = ScheduleRun(*schedule.last_run)
     if task := task_in(schedule.body, {}, 0):
         fields["task"] = msgspec.structs.replace(task, id=None)  # Each run has its own.
     try:

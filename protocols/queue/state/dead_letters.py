@@ -21,6 +21,8 @@ REASON_MAX = 1_000
 
 def add(queue: Queue, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
     store = queue.store
+    if queue.schedules is not None:
+        queue.schedules.last_runs.on_dead(record.id, store.causes.live.get(record.id), reason)
     record = replace(
         record,
         token=token,

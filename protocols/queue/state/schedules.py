@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from ...errors import Code
 from ...plugin import Failure
 from ..messages import SCHEDULE_HEADER, Row, RunSchedule, ScheduleList, ScheduleRow
+from .last_runs import LastRuns
 from .records import STEP, header_overhead, size, text_memory
+from .store import MessageStore
 from .usage import Usage
 
 SCHEDULES_MAX = 10_000
@@ -30,7 +32,7 @@ _TOO_MANY = Failure(Code.NO_ROOM, f"the queue has {SCHEDULES_MAX} schedules; uns
 class Schedules:
     """`by_name`, including its order, `local_times` and `failures` are replicated state."""
 
-    __slots__ = ("_usage", "by_name", "failures", "local_times")
+    __slots__ = ("_usage", "by_name", "failures", "last_runs", "local_times")
 
     def __init__(self, usage: Usage) -> None:
         self.by_name: dict[str, ScheduleRow] = {}
@@ -38,6 +40,7 @@ class Schedules:
         """The local time of the next run, for the jobs with a fixed time."""
         self.failures: dict[str, str] = {}
         """Why a leader found no next run."""
+        self.last_runs = LastRuns(usage)
         self._usage = usage
 
     def declare(self, new: ScheduleRow, local_s: int, number: int) -> ScheduleRow | Failure:
@@ -74,6 +77,7 @@ class Schedules:
         if (old := self.by_name.pop(name, None)) is not None:
             self._usage.add_fixed(-memory_of(old))
             self.set_plan(name, 0, "")
+            self.last_runs.remove(name)
         return old is not None
 
     def advance(self, run: RunSchedule, message: int) -> Row | None:
@@ -87,7 +91,7 @@ class Schedules:
         headers = (*old.row.headers, (SCHEDULE_HEADER, run.name))
         return replace(old.row, headers=headers, wall_us=run.due_us) if run.puts else None
 
-    def page(self, after: str) -> ScheduleList:
+    def page(self, after: str, store: MessageStore) -> ScheduleList:
         """The next schedules by name."""
         names = nsmallest(STEP + 1, (name for name in self.by_name if name > after))
         rows: list[ScheduleRow] = []
@@ -96,10 +100,11 @@ class Schedules:
             if total < LISTED_BYTES:
                 rows.append(self.by_name[name])
                 total += memory_of(rows[-1])
-        return ScheduleList(tuple(rows), more=len(rows) < len(names))
+        last_runs = tuple(self.last_runs.describe(row.name, store) for row in rows)
+        return ScheduleList(tuple(rows), len(rows) < len(names), last_runs)
 
     def memory(self) -> int:
-        return sum(map(memory_of, self.by_name.values()))
+        return sum(map(memory_of, self.by_name.values())) + self.last_runs.memory()
 
 
 def memory_of(schedule: ScheduleRow) -> int:

@@ -79,9 +79,17 @@ def settle(
                 store.running[row.id] = time_us
         outcomes.append(DONE)
     store.forget_all(acked)
+    _tell_schedules(queue, acked)
     if was_busy and moment.client not in store.clients:
         queue.on_finished(moment.client, time_us)
     return tuple(outcomes)
+
+
+def _tell_schedules(queue: Queue, acked: Sequence[Record]) -> None:
+    """Record these acks for the last runs. `Outcomes.on_ack` has seen their reason."""
+    if queue.schedules is not None:
+        for record in acked:
+            queue.schedules.last_runs.on_ack(record.id, is_success=not queue.outcomes.are_unknown)
 
 
 def _settle_runs(
@@ -185,6 +193,7 @@ def _settle_late(queue: Queue, moment: Moment, row: Settlement, worker: str) -> 
     if verb == ACK:
         queue.outcomes.on_ack(moment.real_time_us, row.reason)
         store.forget(record)
+        _tell_schedules(queue, [record])
         queue.acked += 1
     elif verb == NACK:
         give_back(queue, _refused(record, moment), moment, row.argument_us)

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from ...replica.body_files import BodyFile
-from ..messages import QueueSettings, ScheduleRow
+from ..messages import QueueSettings, RunRow, ScheduleRow
 from ..settings import Sources
 from .causes import Cause
 from .group_paces import Paced
@@ -191,6 +191,13 @@ class ClaimPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
     until_us: int
 
 
+class LastRunPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
+    """Only for a schedule that has had a run."""
+
+    name: str
+    run: RunRow
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -211,6 +218,7 @@ Part: TypeAlias = (
     | PacePart
     | SchedulePart
     | PlanPart
+    | LastRunPart
     | MarkPart
     | UngroupedTurnsPart
     | GroupPacesPart
@@ -239,6 +247,7 @@ class Copy(msgspec.Struct, gc=False):
     schedules: Iterable[ScheduleRow]
     local_times: dict[str, int]
     schedule_failures: dict[str, str]
+    last_runs: dict[str, RunRow]
     marked: list[tuple[int, bool]]
     ungrouped_turns: Mapping[int, int]
     paced: dict[str, Paced]
@@ -292,6 +301,7 @@ def _copy(queue: Queue) -> Copy:
         schedules=list(queue.schedules.by_name.values()) if queue.schedules else (),
         local_times=queue.schedules.local_times.copy() if queue.schedules else {},
         schedule_failures=queue.schedules.failures.copy() if queue.schedules else {},
+        last_runs=queue.schedules.last_runs.by_schedule.copy() if queue.schedules else {},
     )
 
 
@@ -364,6 +374,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             )
             if plan.local_s or plan.failure:
                 yield from chunks.add_whole(plan, len(plan.failure))
+            if (run := copy.last_runs.get(name)) is not None:
+                yield from chunks.add_whole(LastRunPart(name, run), len(run.failure))
         for level, sealed, taken, batches in copy.fresh:
             yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
@@ -585,6 +597,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         queue.own_schedules().store(part.schedule)
     elif type(part) is PlanPart:
         queue.own_schedules().set_plan(part.name, part.local_s, part.failure)
+    elif type(part) is LastRunPart:
+        queue.own_schedules().last_runs.set(part.name, part.run)
     else:
         assert type(part) is DedupPart
         for entry in part.records:

@@ -71,6 +71,7 @@ from ..messages import (
     RescheduleMessages,
     ResolveByCause,
     Retry,
+    RunRow,
     RunSchedule,
     Scheduled,
     ScheduleList,
@@ -211,7 +212,8 @@ class QueueTable(StateMachine):
         if type(query) is FindMessages:
             return FoundMessages(queue.store.may_hold(query.ids))
         if type(query) is ListSchedules:
-            return queue.schedules.page(query.after) if queue.schedules else ScheduleList(())
+            schedules = queue.schedules
+            return schedules.page(query.after, queue.store) if schedules else ScheduleList(())
         assert isinstance(query, Peek | PeekMatches), query
         selected = peek(queue.store, query, moment, moment.real_time_us)
         rows = [record.row for record in selected.records]
@@ -403,6 +405,8 @@ class QueueTable(StateMachine):
             return Processed(0)
         if (row := queue.schedules.advance(run, message)) is not None:
             putting.put_record(queue, message, row, moment, delay_us=0)
+            if moment.supports(features.LAST_RUNS):
+                queue.schedules.last_runs.set(run.name, RunRow(message, run.due_us))
         self._on_schedule_changed(queue, run.name)
         return Processed(int(row is not None))
 

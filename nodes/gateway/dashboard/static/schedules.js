@@ -2,8 +2,8 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { exactly, time } from "./format.js";
-import { body } from "./messages.js";
+import { escaped, exactly, time } from "./format.js";
+import { body, open } from "./messages.js";
 import { paged } from "./pages.js";
 import * as ui from "./widgets.js";
 
@@ -18,10 +18,23 @@ function nextRun({ next_at, timezone }) {
   return [ui.moment(next_at), own && own !== time(next_at) && h("small", own)];
 }
 
+const TONES = { succeeded: "good", failed: "bad", retrying: "warn", removed: "warn" };
+const FINISHED = ["succeeded", "acknowledged", "removed"]; // Their messages are gone.
+
+function lastRun({ last_run: run }) {
+  if (!run) return "–";
+  return [
+    time(run.at),
+    h("small", ui.badge(run.outcome, TONES[run.outcome]), !FINISHED.includes(run.outcome) && [" ", open(`job ${run.id}`, run)]),
+    run.failure && h("small.name", escaped(run.failure)),
+  ];
+}
+
 const COLUMNS = [
   ui.text("Name", (row) => ui.name(row.name)),
   ui.text("Runs", ({ cron, timezone, every }) =>
     (cron ? [h("code", cron), h("small", timezone)] : `every ${exactly(every)}`)),
+  ui.text("Last run", lastRun),
   ui.figure("Next run", nextRun),
   ui.text("Body", (row) => body({ ...row, body: row.body ?? row.body_base64, binary: row.body == null })),
 ];

@@ -166,3 +166,27 @@ def test_the_largest_groups_are_listed(run, queue):
     assert [one.name for one in queue.groups(1)] == ["large"]
     assert "The largest group is “large”, with 2 waiting" in run("why")
     assert "such as" in run("configure", "--group-rate", "5", code=64)
+
+
+def test_a_schedule_shows_its_last_run(run, queue):
+    queue.schedule("tick", b"", every=0.2)
+    message = queue.get(timeout=5)
+    queue.schedule("tick", b"", every="1h")
+    message.ack()
+    while queue.qsize():  # Another run may have come meanwhile.
+        (message := queue.get(timeout=5)).ack()
+    last = {"id": message.id, "at": message.enqueued_at, "outcome": "succeeded", "failure": None}
+    assert run("schedules", "--json")[0]["last_run"] == last
+    assert queue.schedules()[0].last_run._asdict() == last
+    assert run("schedules").endswith("succeeded")
+
+
+def test_the_listings_show_a_task_in_place_of_its_envelope(run, queue):
+    call = {"actor_name": "sync_crm", "args": ["acme"], "kwargs": {}, "message_id": "task-1"}
+    message_id = queue.put(json.dumps({**call, "options": {"coterie_key": "k"}}).encode())
+    task = {"framework": "dramatiq", "id": "task-1", "key": "k", "name": "sync_crm"}
+    assert run("peek", "--json")[0]["task"] == {**task, "call": "sync_crm('acme')"}
+    queue.get(timeout=5).nack(3_600, reason="KeyError: 'acme'")
+    for line in (["find", message_id], ["delayed"], ["peek", "--retrying"]):
+        assert {"task-1", "k", "sync_crm('acme')", "KeyError:"} <= set(run(*line).split())
+    assert "sync_crm('acme')" in run("why", "--interval", 0.1)
