@@ -7,31 +7,25 @@ the record's age (clock.py). If the two disagree with this host's clock, the age
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from celery import beat, schedules
+from celery import schedules
 from celery.utils.time import maybe_make_aware
-from kombu.exceptions import OperationalError
 
-from ...errors import TRANSIENT_ERRORS, CoterieError, LockLost, SessionExpired, Timeout
-from ...locks.grant import Grant
-from .broker import beat_runs
 from .clock import LIFETIME_S, TOLERANCE_S, age
-from .cluster import cluster_at, stored_name
+from .cluster import stored_name
+from .election import RETRY_S, Candidate, Elected
+
+__all__ = ["Elected", "Scheduler"]
 
 logger = logging.getLogger("coterie.celery")
 
-CAMPAIGN_S = 5.0
-RETRY_S = 1.0
-OUTAGE_ERRORS = (*TRANSIENT_ERRORS, OperationalError)
 
-
-class Scheduler(beat.Scheduler):  # type: ignore[misc]
+class Scheduler(Candidate):
     """Runs `beat_schedule`, and keeps each entry's last run in the cluster for the next leader.
 
     ```python
@@ -41,76 +35,30 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     """
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
-        url = app.conf.get("beat_coterie_url") or app.conf.broker_write_url or ""
-        cluster = cluster_at(url if isinstance(url, str) else ";".join(url))
-        self._unprefixed_runs = cluster.cache("beat", codec="json")
-        keyprefix = app.conf.broker_transport_options.get("global_keyprefix")
-        cluster = cluster.with_keyprefix(keyprefix)
-        self._election = cluster.client.election(stored_name("celery.beat", cluster.prefix))
-        self._runs = cluster.cache("beat", codec="json")
-        self._grant: Grant | None = None
-        self._loaded = False
-        self._outage: BaseException | None = None
         self._clock_offset = float(app.now().timestamp()) - time.monotonic()
         """The wall clock minus the monotonic clock, when the last runs were set."""
         super().__init__(app, *args, **options)
-
-    def tick(self, *args: Any, **options: Any) -> Any:
-        try:
-            if self._grant is None or self._grant.lost:
-                self._loaded = False
-                self._grant = self._election.campaign(timeout=CAMPAIGN_S)
-                logger.info("beat: Elected; this scheduler is now active.")
-            if not self._loaded or self._clock_has_stepped():
-                self._load()
-            return min(super().tick(*args, **options), CAMPAIGN_S)
-        except Timeout:
-            return 0
-        except (*OUTAGE_ERRORS, LockLost, SessionExpired) as error:
-            logger.warning("beat: Will retry: %s", error)
-            self._loaded = False
-            return RETRY_S
+        self._runs = self._site.cache("beat", codec="json")
+        self._unprefixed_runs = self._site.unprefixed.cache("beat", codec="json")
 
     def is_due(self, entry: Any) -> Any:
         due = super().is_due(entry)
         return (False, RETRY_S) if self._clock_has_stepped() else due
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """Send a run, and then record it.
-
-        After a crash in between, the next leader finds the same record and sends the run again.
-        That record names the run, so a coterie queue stores its task only once.
-        """
+        """Send a run, and then record it. The record before it names the run."""
         if (key := _key(entry.name)) not in self._runs:  # It was added after the election.
             self._last_run(entry.name, entry)
         previous, version, _ = self._runs.get_with_meta(key)
-        if self._grant is not None:
-            self._grant.ensure_held()
-        self._outage = None
-        with beat_runs.sending(f"{key} {previous} {version}"):
-            super().apply_entry(entry, producer)
-        if self._outage is not None:
-            raise self._outage
+        self._send(entry, producer, f"{key} {previous} {version}")
         entry = self.schedule[entry.name]
         record = entry.last_run_at.isoformat(), entry.total_run_count
         # A leader that was paused must not overwrite the record of its successor.
         if self._runs.cas(key, record, version, LIFETIME_S) is None:
             self._loaded = False
 
-    def apply_async(self, *args: Any, **options: Any) -> Any:
-        try:
-            return super().apply_async(*args, **options)
-        except beat.SchedulingError as error:  # Celery only logs it, and skips the run.
-            if isinstance(error.__context__, OUTAGE_ERRORS):
-                self._outage = error.__context__
-            raise
-
-    def close(self) -> None:
-        grant, self._grant = self._grant, None
-        if grant is not None:
-            with contextlib.suppress(CoterieError):
-                self._election.resign()
-        super().close()
+    def _is_outdated(self) -> bool:
+        return not self._loaded or self._clock_has_stepped()
 
     def _read_clock_offset(self) -> float:
         return float(self.app.now().timestamp()) - time.monotonic()
@@ -128,7 +76,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             at, entry.total_run_count = self._last_run(name, entry)
             entry.last_run_at = at.astimezone(self.app.timezone)
         self._heap = None
-        self._loaded = True
 
     def _last_run(self, name: Any, entry: Any) -> tuple[datetime, int]:
         """Return an entry's last run by this host's clock, and its count of runs."""

@@ -14,14 +14,14 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from celery import Celery
+from celery import Celery, beat
 from celery.beat import BeatLazyFunc
 from celery.schedules import crontab
 from kombu import Queue
 
 import coterie
 from coterie.clients.contrib.celery import _optional_hello
-from coterie.clients.contrib.celery.beat import Scheduler
+from coterie.clients.contrib.celery.beat import Elected, Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
 from coterie.clients.contrib.celery.transport import Channel
 from coterie.clients.contrib.celery.worker import starting
@@ -168,7 +168,7 @@ def test_a_beat_entry_can_have_any_name(site, name):
 
 
 def test_a_standby_scheduler_sends_nothing_and_inherits_the_last_run(site, monkeypatch):
-    monkeypatch.setattr("coterie.clients.contrib.celery.beat.CAMPAIGN_S", 0)
+    monkeypatch.setattr("coterie.clients.contrib.celery.election.CAMPAIGN_S", 0)
     long_ago = site.app.now().replace(year=2000)
     site.app.conf.beat_schedule = {"x": {"task": "sum", "schedule": 3600, "last_run_at": long_ago}}
     first, second = Scheduler(site.app), Scheduler(site.app)
@@ -273,3 +273,24 @@ def test_a_returned_task_is_not_checked_for_its_expiry(site):
         starting._unless_returned(handled.append, request)
         until(site.queue.qsize, "it is back")
     assert handled == [request]
+
+
+def test_an_elected_scheduler_stores_no_run_that_an_outage_has_stopped(site, monkeypatch):
+    stored = {"last_run_at": site.app.now().replace(year=2000), "total_run_count": 0}
+
+    class Storing(beat.Scheduler):
+        def setup_schedule(self):
+            self.add(name="x", task="sum", schedule=3600, **stored)
+
+        def sync(self):
+            stored.update({name: getattr(self.schedule["x"], name) for name in stored})
+
+    site.app.conf.task_publish_retry = False
+    scheduler = type("Scheduler", (Elected, Storing), {})(app=site.app)
+    site.stack.callback(scheduler.close)
+    with monkeypatch.context() as patch:
+        patch.setattr(Channel, "_put", raising(coterie.Unavailable("no leader")))
+        scheduler.tick()
+    assert stored["total_run_count"] == 0
+    until(scheduler.tick, "nothing is due")
+    assert (site.queue.qsize(), stored["total_run_count"]) == (1, 1)
