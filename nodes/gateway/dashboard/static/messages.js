@@ -1,4 +1,4 @@
-// A queue's messages: the search for one, and the lists by state. Each function returns a card.
+// A queue's messages, and the cards that list them by state.
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
@@ -9,9 +9,9 @@ import * as ui from "./widgets.js";
 
 const PREVIEW_BYTES = 2048;
 const LISTED_BYTES = 2 ** 20;
-const PAGE = 10;
+export const PAGE = 10;
 
-const read = (name, query) => call("api/queue/messages", { name, limit: PAGE, ...query });
+export const read = (name, query) => call("api/queue/messages", { name, limit: PAGE, ...query });
 
 const FRAMEWORKS = { celery: "Celery", dramatiq: "Dramatiq", taskiq: "taskiq", django: "Django" };
 
@@ -27,13 +27,15 @@ export function body({ body, binary, size, headers, task, key, group, priority }
   return [text, h("small.name", escaped(facts.filter(Boolean).join(" · "))), remark];
 }
 
-const whole = (message) => body(message, message.task && h("details",
-  h("summary", `Envelope, ${bytes(message.size)}`, message.binary && " in base64"), h("pre", message.body)));
-
 export const open = (label, { id }) => h("a", { href: changed({ find: id }), onclick: () => scrollTo(0, 0) }, label);
 
-const preview = (message) => body(message,
-  !message.task && message.size > PREVIEW_BYTES && h("small", "Cut at 2 KiB. ", open("Show all", message)));
+const ifCut = (message) =>
+  !message.isWhole && message.size > PREVIEW_BYTES && h("small", "Cut at 2 KiB. ", open("Show all", message));
+const envelope = (message) => h("details",
+  h("summary", `Envelope, ${bytes(message.size)}`, message.binary && " in base64"), h("pre", message.body), ifCut(message));
+
+const preview = (message) => body(message, !message.task && ifCut(message));
+const whole = (message) => body(message, message.task ? envelope(message) : ifCut(message));
 
 function lastFailure({ failure, reason }) {
   if (!failure) return ui.name(reason);
@@ -57,15 +59,6 @@ function rows(columns, page, buttons, empty) {
   return [ui.table([...columns, action], page.items, page.error ?? empty), page.pager];
 }
 
-/** The jobs that have `text` as their id or key. A pasted text may have spaces around it. */
-async function lookUp(name, text) {
-  const trimmed = text.trim();
-  const queries = [...new Set([text, trimmed])].map((key) => ({ key, started: true }));
-  if (/^[1-9]\d{0,17}$/.test(trimmed)) queries.unshift({ id: trimmed });
-  const pages = await Promise.all(queries.map((query) => read(name, { ...query, full: true })));
-  return [...new Map(pages.flatMap((page) => page.items).map((job) => [job.id, job])).values()];
-}
-
 let runningTasks = new Map(); // by queue and id, so that a long job is read once
 
 /** The jobs of a diagnosis, each with its `task` if it has one. */
@@ -80,16 +73,13 @@ export function withTasks(name, jobs) {
   }));
 }
 
-export async function found({ name }, buttons, text) {
-  if (!text.trim()) return ui.cardIf(false);
-  const page = await lookUp(name, text).then(
-    (items) => ({ items }), ({ message }) => ({ items: [], error: `Cannot search: ${message}.` }));
+/** The rows of a search, which may have any state. */
+export function results(page, buttons, empty) {
   const columns = [
     ui.text("Id", (job) => [job.id, h("small", ui.badge(job.state, job.state === "dead" ? "bad" : ""))]),
     ui.text("Body", whole), DUE, ENQUEUED, ...ATTEMPTS,
   ];
-  const nothing = "No job has this id or key. A finished job is gone, and a dead letter has no key.";
-  return h("section.card.found", h("h2", "Search result"), rows(columns, page, buttons, nothing));
+  return rows(columns, page, buttons, empty);
 }
 
 export async function delayed(stats, buttons) {

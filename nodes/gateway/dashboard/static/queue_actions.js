@@ -55,6 +55,10 @@ export function actions({ name, paused, ready, delayed, dead }, user) {
       ],
     ],
     ofMessage: (job) => byState[job.state]?.(job.id, described(job)),
+    ofGroup: ({ name: group, waiting }) => button("Cancel backlog", "cancel",
+      `Cancel all waiting jobs of the group “${escaped(group)}” (now ${number(waiting)} ready, and any that are delayed)? `
+        + `Running jobs go on. ${FINAL}`,
+      ({ count }) => `Cancelled ${plural(count, "job")}.`, { group }),
     ofCause({ cause, count }) {
       const which = `all dead letters with the cause “${escaped(cause)}” (now ${number(count)})`;
       return [

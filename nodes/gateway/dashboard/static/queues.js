@@ -4,10 +4,12 @@ import { call } from "./api.js";
 import { causes, evidence, verdict } from "./diagnosis.js";
 import { h } from "./dom.js";
 import { bytes, duration, escaped, exactly, number, plural } from "./format.js";
+import { backlogs } from "./groups.js";
 import * as messages from "./messages.js";
 import { actions } from "./queue_actions.js";
 import { changed } from "./route.js";
 import { schedules } from "./schedules.js";
+import * as search from "./search.js";
 import * as ui from "./widgets.js";
 
 const state = ({ diagnosis: { state, tone, sentence } }) =>
@@ -54,7 +56,7 @@ export async function queues(parameters) {
 }
 
 function facts(stats) {
-  const { visibility, dead_retention, group_concurrency, group_order, max_rate } = stats.settings;
+  const { visibility, dead_retention, group_concurrency, group_order, group_rate, max_rate } = stats.settings;
   return [
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, `
       + `${number(stats.redelivered)} redelivered, ${number(stats.expired)} expired, `
@@ -63,6 +65,7 @@ function facts(stats) {
       + `A group runs ${plural(group_concurrency, "job")} at a time (group_concurrency). `
       + (group_order ? "" : "A job that waits for its retry holds up no other (group_order). ")
       + (max_rate ? `Jobs start at up to ${max_rate} (max_rate).` : "There is no max_rate.")
+      + (group_rate ? ` Those of one group start at up to ${group_rate} (group_rate).` : "")
       + (dead_retention ? ` Dead letters are kept for ${exactly(dead_retention)}.` : "")),
   ];
 }
@@ -73,12 +76,12 @@ export async function queue({ name = "", find = "" }, user) {
   const buttons = actions(stats, user);
   const [jobs, found, retrying, dead, ...waiting] = await Promise.all([
     messages.withTasks(name, report.jobs),
-    messages.found(stats, buttons, find),
+    search.found(stats, report, buttons, find),
     ...[messages.retrying, messages.dead, messages.ready, messages.delayed, schedules]
       .map((list) => list(stats, buttons)),
   ]);
   const content = [
-    ui.heading(name, state(report), ui.input("find", find, "Find a job by id or key"), buttons.ofQueue),
+    ui.heading(name, state(report), ui.input("find", find, "Find an id, a key or a group"), buttons.ofQueue),
     found,
     verdict(report),
     ui.tiles(
@@ -86,6 +89,7 @@ export async function queue({ name = "", find = "" }, user) {
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     facts(stats),
+    ui.cardIf(report.backlogs.length, "Largest groups", backlogs(report.backlogs.slice(0, messages.PAGE), stats, report, buttons)),
     evidence(stats, { ...report, jobs }),
     retrying,
     causes(report, buttons),

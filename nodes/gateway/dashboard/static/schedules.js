@@ -24,7 +24,7 @@ const FINISHED = ["succeeded", "acknowledged", "removed"]; // Their messages are
 function lastRun({ last_run: run }) {
   if (!run) return "–";
   return [
-    time(run.at),
+    h("span.whole", time(run.at)),
     h("small", ui.badge(run.outcome, TONES[run.outcome]), !FINISHED.includes(run.outcome) && [" ", open(`job ${run.id}`, run)]),
     run.failure && h("small.name", escaped(run.failure)),
   ];
@@ -33,7 +33,7 @@ function lastRun({ last_run: run }) {
 const COLUMNS = [
   ui.text("Name", (row) => ui.name(row.name)),
   ui.text("Runs", ({ cron, timezone, every }) =>
-    (cron ? [h("code", cron), h("small", timezone)] : `every ${exactly(every)}`)),
+    (cron ? [h("code", cron), h("small", timezone)] : h("span.whole", `every ${exactly(every)}`))),
   ui.text("Last run", lastRun),
   ui.figure("Next run", nextRun),
   ui.text("Body", (row) => body({ ...row, body: row.body ?? row.body_base64, binary: row.body == null })),
