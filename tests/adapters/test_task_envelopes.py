@@ -121,12 +121,13 @@ def test_messagepack_is_read():
     assert decode(body, {}) == Task("taskiq", "id-1", None, NAME, f"{NAME}('acme')")
 
 
-def test_a_periodic_django_task_has_the_id_of_its_run():
-    body = django_body()
+def test_a_periodic_task_has_the_id_of_its_run():
+    bodies = django_body(), dramatiq_body(), taskiq_body(queue_name="default")
     from coterie.clients.contrib.django_tasks import ids
 
     headers = {"coterie-schedule": "default:nightly"}
-    assert decode(body, headers, 1.5).id == ids.id_of_run("default", "default:nightly", 1.5)
+    run = ids.id_of_run("default", "default:nightly", 1.5)
+    assert {decode(body, headers, 1.5).id for body in bodies} == {run}
     retried = django_body(times={"enqueued_at": "2030-01-01T00:00:00"})
     assert decode(retried, headers, 9.5).id == "id-1"
 

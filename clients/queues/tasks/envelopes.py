@@ -39,7 +39,13 @@ class Task(NamedTuple):
 
 def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) -> Task | None:
     """Return a message's task, or None if its body is none that can be read safely."""
-    schedule = headers.get(SCHEDULE_HEADER)
+
+    def run_or(task_id: str, fields: object) -> str:
+        """All runs of a schedule have one body, so a worker derives the id of each."""
+        if (schedule := headers.get(SCHEDULE_HEADER)) and isinstance(fields, dict):
+            return django_ids.id_of_run(str(fields.get("queue_name", "")), schedule, enqueued_at)
+        return task_id
+
     match _load(body):
         case {"headers": {"task": str(name), "id": str(task_id)} as fields}:
             arguments = calls.from_reprs(fields.get("argsrepr"), fields.get("kwargsrepr"))
@@ -47,12 +53,11 @@ def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) ->
         case {"headers": dict(fields), "body": str(inner), "content-type": str(content_type)}:
             return _celery_protocol_1(fields, inner, content_type)
         case {"actor_name": str(name), "message_id": str(task_id), "options": fields} as call:
-            return _task("dramatiq", task_id, fields, name, _arguments(call))
+            return _task("dramatiq", run_or(task_id, call), fields, name, _arguments(call))
         case {"task_name": str(name), "task_id": str(task_id), "labels": fields} as call:
-            return _task("taskiq", task_id, fields, name, _arguments(call))
-        case {"path": str(name), "id": str(task_id), "queue_name": str(queue), "args": _} as call:
-            if schedule and not call.get("times"):
-                task_id = django_ids.id_of_run(queue, schedule, enqueued_at)
+            return _task("taskiq", run_or(task_id, fields), fields, name, _arguments(call))
+        case {"path": str(name), "id": str(task_id), "queue_name": str(), "args": _} as call:
+            task_id = task_id if call.get("times") else run_or(task_id, call)
             fields = {"coterie_key": call.get("key")}
             return _task("django", task_id, fields, name, _arguments(call))
     return None
