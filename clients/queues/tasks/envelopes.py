@@ -15,6 +15,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -63,16 +64,14 @@ def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) ->
     return None
 
 
-def _load(body: bytes) -> object:
-    """The frameworks write NaN and lone surrogates, which only `json` reads."""
-    try:
+def _load(body: bytes) -> dict[Any, Any]:
+    """Return the body's mapping, or an empty one."""
+    with suppress(ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
         if body[:1] == b"{":
-            return json.loads(body)
+            return dict(json.loads(body))  # msgspec refuses NaN and lone surrogates.
         if body and body[0] in _MESSAGEPACK_MAPS:
-            return msgspec.msgpack.decode(body)
-    except (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
-        pass
-    return None
+            return dict(msgspec.msgpack.decode(body))
+    return {}
 
 
 def _celery_protocol_1(headers: dict[str, Any], inner: str, content_type: str) -> Task | None:
