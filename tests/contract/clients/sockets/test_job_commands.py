@@ -177,7 +177,7 @@ def test_a_schedule_shows_its_last_run(run, queue):
         (message := queue.get(timeout=5)).ack()
     last = {"id": message.id, "at": message.enqueued_at, "outcome": "succeeded", "failure": None}
     assert run("schedules", "--json")[0]["last_run"] == last
-    assert queue.schedules()[0].last_run._asdict() == last
+    assert queue.schedules()[0].last_run == tuple(last.values())
     assert run("schedules").endswith("succeeded")
 
 
