@@ -144,6 +144,6 @@ def test_a_schedule_shows_the_time_and_outcome_of_its_last_run(page, visit, clie
         visit(queue)
         page.shows("failed\nsucceeded", "[data-label='Last run'] .badge")
     at, _, failure, _, _, never = page.text("[data-label='Last run']").splitlines()
-    assert (failure, never) == (f"KeyError: {LARGE!r}", "–")
+    assert (failure, never) == (f"KeyError: {LARGE!r}", "\N{EN DASH}")
     local = "return new Date(arguments[0] * 1000).toLocaleString()"
     assert at.startswith(page.execute_script(local, queue.schedules()[0].last_run.at))
