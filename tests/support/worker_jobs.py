@@ -30,8 +30,14 @@ class Options(NamedTuple):
     time_limit_s: float = 0
     tasks: int = 1
     """How many jobs a taskiq worker with one thread takes on at once."""
+    every_s: float = 0
+    """The interval of the schedule "often", which runs `count(7)` in the group "cron"."""
     lacks: str = ""
     """The job that a worker of an older release does not know."""
+
+    def schedules(self, task):
+        entry = {"task": task, "args": [7], "every": self.every_s, "group": "cron"}
+        return {"often": entry} if self.every_s else {}
 
     @classmethod
     def of_worker(cls):
@@ -68,6 +74,17 @@ def count(number):
         time.sleep(0.01)
     note("done", number)
     return number
+
+
+def nap(name):
+    note("done", name)
+    end = time.monotonic() + 0.02
+    while time.monotonic() < end:
+        time.sleep(0.005)
+
+
+def clock(name):
+    note("times", f"{name} {time.time()}")
 
 
 def fail(name="", _ballast=""):
@@ -138,4 +155,5 @@ async def neighbour(number):
 
 
 JOBS = (hold, count, fail, fail_once, large, crash, send_when_told, succeed_once, terminate_child)
+JOBS += (nap, clock)
 ASYNC_JOBS = (send_from_task, block_loop, neighbour, sleep)

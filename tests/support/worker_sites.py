@@ -39,6 +39,11 @@ def with_tasks_package(program):
     return program.replace("from django.tasks", "from django_tasks") if is_backport else program
 
 
+def id_of(sent):
+    """The id that its framework has given a task."""
+    return getattr(sent, "message_id", None) or getattr(sent, "task_id", None) or sent.id
+
+
 def url_of(cluster, rest=""):
     return f"coterie://{','.join(cluster.endpoints).replace('tcp://', '')}/{rest}"
 
@@ -85,6 +90,13 @@ class Site:
             groups = [process_group(one, self.directory, **env) for one in commands]
             processes = [stack.enter_context(one) for one in groups]
             yield processes[0]
+
+    def send(self, name, *args, delay_s=None, due_at=None, **job_options):
+        """Send one task. `job_options` are its `key`, `if_exists` and `group`."""
+        prefix = getattr(self.framework, "OPTION_PREFIX", "coterie_")
+        options = {prefix + option: value for option, value in job_options.items()}
+        options |= self.framework.options_for(delay_s=delay_s, due_at=due_at)
+        return self.app.send(name, [args], **options)[0]
 
     def lines(self, name):
         path = self.directory / name

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import dramatiq
@@ -14,6 +16,8 @@ from dramatiq.middleware import TimeLimit
 from ...errors import Timeout
 from ...queues.queue import Queue
 from .._shared.site import site_at
+from .._shared.workers import unrun
+from .._shared.workers.job_options import NAMES, PLAIN, JobOptions
 from .._shared.workers.jobs import (
     PRIORITY_MAX,
     PRIORITY_MIN,
@@ -21,9 +25,14 @@ from .._shared.workers.jobs import (
     Put,
     Source,
 )
+from .._shared.workers.schedules import Entry, Schedules
+from .._shared.workers.upkeep import Upkeep
 from . import hooks, threads
 from .cluster import call, current, finishing, in_actor, in_worker, running, this_thread
-from .consumer import IDENTITY, Consumer, Delivery, check_numbers, number_of, seconds_until_due
+from .consumer import Consumer, Delivery, check_numbers, decode, number_of, seconds_until_due
+from .endings import end_cancelled, fail_result
+from .options import IDENTITY, check_parts, take_job_options
+from .schedules import CACHE, HEADER, message_of
 
 COPIES = "dramatiq.retries"
 JOIN_S = 1.0
@@ -34,6 +43,7 @@ class CoterieBroker(dramatiq.Broker):
     """A Dramatiq broker for a `coterie://` URL. It connects on first use.
 
     `max_priority` is the highest `broker_priority`, as on RabbitMQ. Without it, that is 127.
+    `schedules` has the periodic tasks, by name. The workers store them in the cluster.
     """
 
     def __init__(
@@ -42,14 +52,17 @@ class CoterieBroker(dramatiq.Broker):
         *,
         middleware: list[dramatiq.Middleware] | None = None,
         max_priority: int | None = None,
+        schedules: Mapping[str, Entry] | None = None,
     ) -> None:
         if max_priority is not None and not 0 < max_priority <= 255:
             raise ValueError(f"max_priority must be from 1 to 255, not {max_priority!r}")
         self.max_priority = max_priority
+        self._schedules = Schedules("dramatiq", schedules or {}, HEADER, CACHE)
         self._site = site_at(url)
         self.url = self._site.url
         self.client = self._site.client
         super().__init__(middleware=middleware)
+        self.actor_options.update(NAMES)
 
     def close(self) -> None:
         """Let the next broker or backend for this URL connect anew."""
@@ -69,6 +82,7 @@ class CoterieBroker(dramatiq.Broker):
             running.discard(args[0].job)
         elif signal == "worker_boot":
             hooks.check()
+            self._schedules.find_tasks(self._put_of_run)
             threads.watch(in_actor)
         elif signal == "worker_shutdown":  # Dramatiq would go on receiving until its actors end.
             for thread in list(args[0].consumers.values()):
@@ -103,9 +117,8 @@ class CoterieBroker(dramatiq.Broker):
     def enqueue(
         self, message: dramatiq.Message[Any], *, delay: int | None = None
     ) -> dramatiq.Message[Any]:
+        """Send a message, and return it. For a duplicate, return the message that has its key."""
         copy = message.copy()
-        if not isinstance(message, Delivery):
-            call(lambda: check_numbers(copy))
         if isinstance(message, Delivery) and "traceback" in copy.options:
             copy.options["traceback"] = copy.options["traceback"][:TEXT_CHARACTERS]
         if isinstance(parent := finishing(), Delivery) and parent.is_continued_by(copy):
@@ -113,14 +126,49 @@ class CoterieBroker(dramatiq.Broker):
         if delay is not None:
             copy.options.pop("eta", None)
         self.emit_before("enqueue", copy, delay)
+        if isinstance(message, Delivery):
+            job = JobOptions(message.lease.key, group=message.lease.group).for_retry()
+        else:
+            job = call(lambda: self._check(copy))
         delay_s = seconds_until_due(copy) if delay is None else delay / 1000
         put = Put.of(copy.encode(), delay_s, self._priority_of(copy))
+        put, sent = put if job is PLAIN else put.with_options(job), copy
         if isinstance(message, Delivery) and message.awaits_retry():
             message.retry = put
+        elif put.may_be_duplicate:
+            sent = self._send_unique(put, copy)
         else:
             call(put.to(self.queue(copy.queue_name), may_repeat=in_worker()))
         self.emit_after("enqueue", copy, delay)
-        return copy
+        return sent
+
+    def _check(self, message: dramatiq.Message[Any]) -> JobOptions:
+        """Return the key and the group of a message to send. Raises for a bad option."""
+        check_numbers(message)
+        job = take_job_options(self, message)
+        parent = finishing() or current.get()
+        if isinstance(parent, Delivery) and parent.is_continued_by(message):
+            return job.for_retry()
+        check_parts(self, message, job)
+        return job
+
+    def _send_unique(self, put: Put, message: dramatiq.Message[Any]) -> dramatiq.Message[Any]:
+        holder = call(unrun.put_or_find(put, self.queue(message.queue_name), in_worker()))
+        if holder is None:
+            return message
+        try:
+            kept = decode(holder.body, holder, q_name(message.queue_name))
+        except Exception:
+            raise unrun.held_by_other(holder) from None
+        if kept.message_id != message.message_id:  # The caller may wait for its own message.
+            fail_result(self, message, unrun.not_stored(kept.message_id))
+        return kept
+
+    def _put_of_run(self, entry: Entry) -> tuple[str, Put]:
+        message = message_of(self, entry)
+        group = self._check(message).group
+        put = Put.of(message.encode(), priority=self._priority_of(message), group=group)
+        return message.queue_name, put
 
     def _priority_of(self, message: dramatiq.Message[Any]) -> float:
         priority = number_of(message, "broker_priority")
@@ -134,9 +182,10 @@ class CoterieBroker(dramatiq.Broker):
         # In an outage, Dramatiq asks again, and can stop meanwhile.
         name = q_name(queue_name)
         source = call(lambda: Source(self._site, name, COPIES, queue_name), may_wait=False)
-        # A program that consumes without a worker needs no actors.
-        find_actor = self.get_actor if in_worker() else lambda name: None
-        return Consumer(source, find_actor, prefetch, timeout / 1000)
+        if not in_worker():  # A program that consumes without a worker needs no actors.
+            return Consumer(source, lambda name: None, prefetch, timeout / 1000, None)
+        upkeep = Upkeep(self._site, name, self._schedules, partial(end_cancelled, self, source))
+        return Consumer(source, self.get_actor, prefetch, timeout / 1000, upkeep)
 
     def flush(self, queue_name: str) -> None:
         """Delete the ready, delayed and dead messages. Those that workers hold stay."""

@@ -13,11 +13,14 @@ from typing import Any
 import dramatiq
 from dramatiq.middleware import SkipMessage
 
+from ...queues.message import Message
+from ...queues.views import PeekedMessage
+from .._shared.migration.long_delays import CUT_S
 from .._shared.workers.intake import Intake
 from .._shared.workers.jobs import DELAY_MAX_S, Job, Put, Source, describe
-
-IDENTITY = "coterie_identity"
-"""The option by which a retry or a pipeline's next step counts as the same member of a group."""
+from .._shared.workers.upkeep import Upkeep
+from .options import IDENTITY
+from .schedules import as_run
 
 
 def number_of(message: dramatiq.Message[Any], option: str) -> float:
@@ -35,6 +38,21 @@ def check_numbers(message: dramatiq.Message[Any]) -> None:
 
 def seconds_until_due(message: dramatiq.Message[Any]) -> float:
     return number_of(message, "eta") / 1000 - time.time()
+
+
+def decode(body: bytes, job: Message | PeekedMessage, queue_name: str) -> dramatiq.Message[Any]:
+    """Return a job's message. Raises if the body is none."""
+    message: dramatiq.Message[Any] = dramatiq.Message.decode(body)
+    if not (isinstance(message.actor_name, str) and isinstance(message.options, dict)):
+        raise TypeError("actor_name must be a string, and options a dict")
+    if message.queue_name != queue_name:  # The worker finds the consumer by this name.
+        message = message.copy(queue_name=queue_name)
+    return as_run(message, job)
+
+
+def _follows_its_eta(job: Message) -> bool:
+    """A time that a put or a reschedule has given outranks the `eta` in the body."""
+    return job.due_at == job.enqueued_at or round(job.due_at - job.enqueued_at) == CUT_S
 
 
 class Delivery(dramatiq.MessageProxy):
@@ -90,9 +108,10 @@ class Consumer(dramatiq.Consumer):
         find_actor: Callable[[str], object],
         prefetch: int,
         timeout_s: float,
+        upkeep: Upkeep | None,
     ) -> None:
         is_main = threading.current_thread() is threading.main_thread()
-        self._intake = Intake(source, starts_directly=not is_main)
+        self._intake = Intake(source, upkeep, starts_directly=not is_main)
         self._name = source.label
         self._find_actor = find_actor
         self._timeout_s = timeout_s
@@ -128,26 +147,23 @@ class Consumer(dramatiq.Consumer):
     def _decode(self, job: Job) -> dramatiq.Message[Any] | None:
         """Return the job's message, or settle a job that cannot run now."""
         try:
-            message: dramatiq.Message[Any] = dramatiq.Message.decode(job.body)
-            if not (isinstance(message.actor_name, str) and isinstance(message.options, dict)):
-                raise TypeError("actor_name must be a string, and options a dict")
+            message = decode(job.body, job.message, self._name)
         except Exception as error:
             job.pass_on(f"DecodeError: {describe(error.__cause__ or error)}")
             return None
+        if number_of(message, "eta"):  # Dramatiq would hold it until then, in place of other jobs.
+            if (delay_s := seconds_until_due(message)) > 0 and _follows_its_eta(job.message):
+                job.release(min(delay_s, DELAY_MAX_S))
+                return None
+            del message.options["eta"]
         try:
             self._find_actor(message.actor_name)
         except dramatiq.ActorNotFound as error:
             job.pass_on(describe(error))
             return None
-        if number_of(message, "eta"):  # Dramatiq would hold it until then, in place of other jobs.
-            if (delay_s := seconds_until_due(message)) > 0:
-                job.release(min(delay_s, DELAY_MAX_S))
-                return None
-            del message.options["eta"]
         if job.is_redriven:
             message.options.pop("retries", None)
-        # The worker finds the consumer by this name.
-        return message if message.queue_name == self._name else message.copy(queue_name=self._name)
+        return message
 
     def on_started(self, delivery: Delivery) -> None:
         with self._changed:

@@ -1,4 +1,4 @@
-"""Reads the labels `delay` and `priority`, which reach a broker as text."""
+"""Reads the labels that become a put's options. They reach a broker as text."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from datetime import timedelta
 from pydantic import TypeAdapter
 
 from ...arguments import to_seconds
+from .._shared.workers.job_options import PLAIN, JobOptions
+
+IS_NEEDED = "coterie_is_needed"
+"""The label of a result that a pipeline has yet to read (pipelines.py). It waits in the cache
+`taskiq.results`, which evicts nothing, and where earlier releases keep all results."""
 
 _TIMEDELTA = TypeAdapter(timedelta)
 
@@ -22,6 +27,15 @@ def delay_of(labels: Mapping[str, object]) -> float:
 def priority_of(labels: Mapping[str, object]) -> float:
     """Raises ValueError."""
     return _read(labels, "priority", "a number", float)
+
+
+def job_options_of(labels: Mapping[str, object]) -> JobOptions:
+    """Return the key and the group. taskiq writes None as text. Raises ValueError or TypeError."""
+    if not labels:
+        return PLAIN
+    if "None" in labels.values():
+        labels = {name: None if text == "None" else text for name, text in labels.items()}
+    return JobOptions.read(labels, (IS_NEEDED,))
 
 
 def _seconds(text: str) -> float:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from .._shared.site import Site
 from .._shared.workers.intake import Intake
 from .._shared.workers.jobs import Job, Source
+from .._shared.workers.upkeep import Upkeep
 from .._shared.workers.waiting import WORKER, in_thread
 
 BATCH_MAX = 100
@@ -25,8 +26,8 @@ ACK_DELAY_S = 0.02
 class Listener:
     """The jobs of one queue, for one caller at a time."""
 
-    def __init__(self, source: Source) -> None:
-        self.intake = Intake(source)
+    def __init__(self, source: Source, upkeep: Upkeep) -> None:
+        self.intake = Intake(source, upkeep)
         self._loop = asyncio.get_running_loop()
         self._taken = 0
         self._received_at = 0.0
@@ -35,13 +36,16 @@ class Listener:
         self._asking = asyncio.Lock()
 
     @classmethod
-    async def open(cls, site: Site, name: str) -> Listener:
+    async def open(
+        cls, site: Site, name: str, start_upkeep: Callable[[Source], Upkeep]
+    ) -> Listener:
         async def configure() -> Source:
             label = site.url.prefix + name
             making = in_thread(lambda: Source(site, name, "taskiq.retries", label))
             return await asyncio.wrap_future(making)
 
-        return cls(await WORKER.call_async(configure))
+        source = await WORKER.call_async(configure)
+        return cls(source, start_upkeep(source))
 
     async def take(self) -> Job | None:
         """Wait for the next job. Return None once the listener has stopped."""

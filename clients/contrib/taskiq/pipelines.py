@@ -7,17 +7,38 @@ the previous step's result. A label has the result backend keep all these until 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from taskiq import TaskiqMessage, TaskiqMiddleware, TaskiqResult
+from taskiq import AsyncBroker, TaskiqMessage, TaskiqMiddleware, TaskiqResult
 
 from .deliveries import current
-from .stores import IS_NEEDED, CoterieResultBackend
+from .labels import IS_NEEDED, job_options_of
+from .stores import CoterieResultBackend
 
 STEPS, STEP_NUMBER = "_pipe_data", "_pipe_current_step"
 """The labels of a pipeline's step."""
 COLLECTORS = ("taskiq_pipelines.shared.wait_tasks", "taskiq_pipelines.shared.filter_tasks")
 """Their first argument lists the items' tasks. A further one is the previous step's task."""
+
+
+def later_steps(broker: AsyncBroker, labels: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the steps that follow a task with these parsed labels."""
+    if not labels.keys() >= {STEPS, STEP_NUMBER}:
+        return []
+    return list(broker.serializer.loadb(labels[STEPS])[int(labels[STEP_NUMBER]) + 1 :])
+
+
+def check_steps(broker: AsyncBroker, body: bytes) -> None:
+    """Refuse a key in the pipeline that this task begins, and a bad label of a later step.
+
+    The worker that sends such a step could not tell anybody.
+    """
+    first = broker.formatter.loads(body)
+    job_options_of(first.labels).refuse_key_in("pipeline")
+    first.parse_labels()
+    for step in later_steps(broker, first.labels):
+        job_options_of(step["step_data"].get("labels", {})).refuse_key_in("pipeline")
 
 
 class PipelineKeeper(TaskiqMiddleware):
@@ -46,7 +67,4 @@ class PipelineKeeper(TaskiqMiddleware):
 
     def _next_step(self, result: TaskiqResult[Any]) -> dict[str, Any]:
         """The step that follows a task's result, or an empty one."""
-        if result.is_err or not result.labels.keys() >= {STEPS, STEP_NUMBER}:
-            return {}
-        steps = self.broker.serializer.loadb(result.labels[STEPS])
-        return next(iter(steps[int(result.labels[STEP_NUMBER]) + 1 :]), {})
+        return {} if result.is_err else next(iter(later_steps(self.broker, result.labels)), {})

@@ -23,12 +23,10 @@ from .._shared.migration.results import AsyncEarlierResults
 from .._shared.site import Site
 from .._shared.workers.waiting import STORING, WORKER, Patience, logger
 from .deliveries import current, in_worker
+from .labels import IS_NEEDED
 
 T = TypeVar("T")
 
-IS_NEEDED = "coterie_is_needed"
-"""The label of a result that a pipeline has yet to read (pipelines.py). It waits in the cache
-`taskiq.results`, which evicts nothing, and where earlier releases keep all results."""
 MOVED_AT_ONCE = 100
 
 

@@ -5,6 +5,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import dramatiq
 import pytest
 from dramatiq.errors import ConnectionFailed
 from dramatiq.middleware import Retries
@@ -17,6 +18,10 @@ from coterie.clients.contrib.dramatiq import (
     barriers,
 )
 from coterie.clients.contrib.dramatiq.cluster import this_thread
+
+from support.clusters import new_cluster
+from support.processes import until
+from support.worker_sites import url_of
 
 
 @pytest.fixture
@@ -113,7 +118,7 @@ def test_a_new_consumer_does_not_wait_out_an_outage(broker, monkeypatch):
         raise coterie.Unavailable("no leader")
 
     monkeypatch.setattr(this_thread, "is_worker", True, raising=False)
-    monkeypatch.setattr(coterie.Queue, "stats", fail)
+    monkeypatch.setattr(coterie.Queue, "configure", fail)
     with pytest.raises(ConnectionFailed):
         broker.consume("default")
 
@@ -145,3 +150,30 @@ def test_a_member_of_a_group_costs_one_write(url, monkeypatch, processes, thread
     with ThreadPoolExecutor(processes * threads) as pool:
         assert sum(pool.map(finish, range(32))) == 1
     assert len(writes) == size + 1  # The last member also announces the end.
+
+
+@pytest.mark.slow
+def test_a_retry_on_full_nodes_keeps_its_count_and_drops_its_traceback():
+    limits = {f"COTERIE_QUEUE_{name}_BYTES": "2MiB" for name in ("MEMORY", "DISK")}
+    with new_cluster(1, env=limits) as cluster:
+        broker = CoterieBroker(url_of(cluster), middleware=[Retries(min_backoff=600_000)])
+        queue = broker.queue("default")
+        dramatiq.actor(print, broker=broker).send()
+        consumer = broker.consume("default", timeout=50)
+        message = until(lambda: next(consumer), "the message")
+        for size in (100_000, 1_000):
+            with pytest.raises(coterie.Full):
+                for _ in range(2_000):
+                    queue.put(bytes(size), delay=600, block=False)
+        try:
+            raise ValueError("x" * 40_000)
+        except ValueError as error:  # as Dramatiq's worker does
+            message.stuff_exception(error)
+            broker.emit_after("process_message", message, exception=error)
+        consumer.ack(message)
+        consumer.close()
+        [retry] = queue.retrying()
+        broker.close()
+    options = dramatiq.Message.decode(retry.body).options
+    assert (retry.failure.type, options["retries"]) == ("ValueError", 1)
+    assert "traceback" not in options

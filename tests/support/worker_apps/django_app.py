@@ -6,10 +6,11 @@ import types
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
+from django.apps import apps
 from django.conf import settings
 from django.test import override_settings
 
-from coterie.clients.contrib.django_tasks.api import tasks
+from coterie.clients.contrib.django_tasks.api import TaskResultDoesNotExist, tasks
 
 from support import worker_jobs
 from support.processes import until
@@ -20,6 +21,7 @@ QUEUE = "default"
 RESULTS = "tasks.results"
 ODD_OPTIONS = ({"priority": 100.0}, {"run_after": datetime(2000, 1, 1, tzinfo=UTC)})
 """Django itself refuses other values."""
+OPTION_PREFIX = ""
 
 if "APP_OPTIONS" not in os.environ and not settings.configured:
     settings.configure()
@@ -50,12 +52,13 @@ class App:
     def __init__(self, options):
         self._settings = override_settings(TASKS=django_settings.tasks_of(options))
         self._settings.enable()
+        apps.populate(settings.INSTALLED_APPS)  # A task with a key looks for the outbox.
 
     def send(self, name, calls=((),), **options):
+        """The task is made again, because only one of this backend has a key and a group."""
+        task = tasks.task(globals()[name].func).using(**options)
         with ThreadPoolExecutor(32) as pool:
-            return list(
-                pool.map(lambda args: globals()[name].using(**options).enqueue(*args), calls)
-            )
+            return list(pool.map(lambda args: task.enqueue(*args), calls))
 
     @staticmethod
     def send_from_job(name, *args):
@@ -69,7 +72,10 @@ class App:
         """Each job's value, or the name of its error."""
 
         def result(one):
-            until(lambda: one.refresh() or one.is_finished, "the task's end")
+            try:
+                until(lambda: one.refresh() or one.is_finished, "the task's end")
+            except TaskResultDoesNotExist:
+                return "TaskResultDoesNotExist"
             if one.status == "FAILED":
                 return one.errors[-1].exception_class.__name__
             return one.return_value

@@ -9,6 +9,7 @@ def tasks_of(options):
     queues = ["default", *(f"queue{number}" for number in range(1, options.queues))]
     own = {"URL": options.url, "RETRIES": options.retries, "RETRY_DELAY": options.retry_delay_s}
     own["TIME_LIMIT"] = options.time_limit_s
+    own["SCHEDULES"] = options.schedules("support.worker_apps.django_app.count")
     own |= {} if options.has_results else {"RESULT_TTL": 0}
     backend = "coterie.clients.contrib.django_tasks.CoterieBackend"
     return {"default": {"BACKEND": backend, "QUEUES": queues, "OPTIONS": own}}

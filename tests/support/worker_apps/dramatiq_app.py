@@ -36,13 +36,14 @@ def options_for(priority=None, delay_s=None, due_at=None):
 
 class App:
     def __init__(self, options):
-        self.broker = CoterieBroker(options.url)
+        self.broker = CoterieBroker(options.url, schedules=options.schedules("count"))
         self.backend = CoterieResultBackend(options.url)
         self.broker.add_middleware(Results(backend=self.backend, store_results=options.has_results))
         self.broker.add_middleware(GroupCallbacks(CoterieRateLimiterBackend(options.url)))
         self.broker.add_middleware(AsyncIO())
         delay_ms = options.retry_delay_s * 2000  # Its jitter takes off up to half.
         retries = {"max_retries": options.retries, "min_backoff": delay_ms, "max_backoff": delay_ms}
+        retries |= {"max_age": 60_000} if options.every_s else {}
         for job in (*JOBS, *ASYNC_JOBS):
             if job.__name__ != options.lacks:
                 dramatiq.actor(job, broker=self.broker, **retries)

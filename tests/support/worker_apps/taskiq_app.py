@@ -40,7 +40,7 @@ class NextStep(TaskiqMiddleware):
 
 class App:
     def __init__(self, options):
-        self.broker = CoterieBroker(options.url)
+        self.broker = CoterieBroker(options.url, schedules=options.schedules("count"))
         if options.has_results:
             self.broker.with_result_backend(CoterieResultBackend(options.url))
         retries = SmartRetryMiddleware(options.retries + 1, default_retry_label=True)

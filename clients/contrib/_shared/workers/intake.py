@@ -15,6 +15,7 @@ from concurrent.futures import Future
 
 from ....errors import Empty
 from .jobs import Job, Source
+from .upkeep import Upkeep
 from .waiting import WORKER, in_thread
 
 BATCH_MAX = 1_000
@@ -28,11 +29,15 @@ class Intake:
     """Receives the jobs of one source, for one caller at a time.
 
     With `starts_directly`, the caller takes prefetched jobs without a turn of the client's loop.
-    That pays if it asks for few at a time. No signal may interrupt its thread.
+    That pays if it asks for few at a time. No signal may interrupt its thread. `upkeep` stops
+    with it.
     """
 
-    def __init__(self, source: Source, *, starts_directly: bool = False) -> None:
+    def __init__(
+        self, source: Source, upkeep: Upkeep | None = None, *, starts_directly: bool = False
+    ) -> None:
         self.source = source
+        self._upkeep = upkeep
         self.is_stopped = False
         self._messages = source.queue.messages()
         self._messages._impl._subscription.starts_directly = starts_directly
@@ -89,6 +94,8 @@ class Intake:
     def stop(self) -> None:
         """Receive nothing more, and give back the buffer. It does not wait."""
         self.is_stopped = True
+        if self._upkeep is not None:
+            self._upkeep.stop()
         self.in_background(self._messages.close)
         self._give_back()
 

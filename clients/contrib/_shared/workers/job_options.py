@@ -44,6 +44,10 @@ class JobOptions(NamedTuple):
             raise ValueError(f"{IF_EXISTS_OPTION}={if_exists!r} needs a {KEY_OPTION}")
         return JobOptions(key, if_exists, group)
 
+    def for_retry(self) -> JobOptions:
+        """Return those of a message that continues a job, which neither yields nor replaces."""
+        return self if self.key is None else self._replace(if_exists="add")
+
     def refuse_key_in(self, what: str) -> None:
         """Raise ValueError if the task has a key. It is a part of a `what`, such as "chord"."""
         if self.key is not None:

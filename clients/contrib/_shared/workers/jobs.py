@@ -19,8 +19,10 @@ from ....errors import CoterieError, Full, StaleLease, TooLarge
 from ....queues.message import Message
 from ....queues.queue import AsyncQueue, Queue
 from ....queues.requests import IfExists
+from ....queues.views import PeekedMessage
 from ..migration.retry_copies import RetryCopies
 from ..site import Site
+from .job_options import JobOptions
 from .unclaimed import Unclaimed, is_redriven, without_wait
 from .waiting import WORKER, logger
 
@@ -66,6 +68,13 @@ class Put(NamedTuple):
         delay_s = min(max(delay_s, 0), DELAY_MAX_S)
         return cls(body, delay_s, int(min(max(priority, PRIORITY_MIN), PRIORITY_MAX)), **others)
 
+    def with_options(self, job: JobOptions) -> Put:
+        return self._replace(key=job.key, if_exists=job.if_exists, group=job.group)
+
+    @property
+    def may_be_duplicate(self) -> bool:
+        return self.key is not None and self.if_exists == "keep"
+
     def to(self, queue: Queue | AsyncQueue, may_repeat: bool) -> Callable[..., Any]:
         """Return the call that sends it. With `may_repeat`, all its calls store one message."""
         return partial(
@@ -97,6 +106,10 @@ class Source:
         self.unclaimed = Unclaimed()
         self.queue.configure()
 
+    def key_of(self, message: Message | PeekedMessage) -> str:
+        """Name a job in all its deliveries, even if its queue is deleted and made again."""
+        return key(self.label, message.id, message.enqueued_at)
+
 
 class Job:
     """A message in a worker. The client extends its lease until it is settled.
@@ -112,8 +125,7 @@ class Job:
 
     @property
     def key(self) -> str:
-        """Names it in all its deliveries, even if its queue is deleted and made again."""
-        return key(self.source.label, self.message.id, self.message.enqueued_at)
+        return self.source.key_of(self.message)
 
     @property
     def is_redriven(self) -> bool:

@@ -7,10 +7,9 @@ import time
 from collections.abc import Mapping
 
 from ....queues.message import Message
+from ..._shared.migration.long_delays import CUT_S
 from ..._shared.workers.jobs import DELAY_MAX_S
 from ..labels import delay_of
-
-CUT_S = 366 * 86_400
 
 
 def remaining_delay_s(labels: Mapping[str, object], message: Message) -> float:

@@ -4,10 +4,12 @@ A new adapter gets a column in `worker_sites.MODULES`. A new scenario runs for a
 it says why one cannot apply.
 """
 
+import contextlib
 import os
 import signal
 import time
 import urllib.request
+import uuid
 from collections import defaultdict
 from itertools import pairwise
 
@@ -19,11 +21,18 @@ from support.clusters import new_cluster
 from support.processes import coterie as command
 from support.processes import holds_for, until
 from support.worker_jobs import Options
-from support.worker_sites import MODULES, framework_of, sites, url_of
+from support.worker_sites import MODULES, framework_of, id_of, sites, url_of
 
 pytestmark = pytest.mark.slow
 
 SMALL_CACHES = {"COTERIE_CACHE_MEMORY_BYTES": "8MiB"}
+CANCELLED = {
+    "celery": "TaskRevokedError",
+    "dramatiq": "TaskCancelled",
+    "taskiq": "TaskCancelled",
+    "django": "TaskResultDoesNotExist",
+}
+"""The error that the result of a cancelled task gives."""
 
 
 def scenario(**reasons):
@@ -36,6 +45,11 @@ def scenario(**reasons):
 @pytest.fixture
 def framework(request):
     return framework_of(request.param)
+
+
+@pytest.fixture
+def cancelled(request):
+    return CANCELLED[request.node.callspec.params["framework"]]
 
 
 @pytest.fixture
@@ -332,6 +346,174 @@ def test_priorities_and_times_mean_what_they_do_on_other_brokers(site_on, framew
         due_at = time.time() + 1
         assert site.app.results(send("count", [(5,)], **options_for(due_at=due_at))) == [5]
         assert time.time() > due_at
+
+
+@scenario(celery="it has no such options yet")
+def test_a_duplicate_is_not_stored_and_its_sender_gets_the_waiting_tasks_result(site_on, cluster):
+    site = site_on(cluster, processes=1)
+    sent = [site.send("count", number, key="order/42", group="acme") for number in (1, 2, 3)]
+    sent.append(site.send("count", 4, key="order/43"))
+    assert sorted(str(one.group) for one in site.queue.peek(9)) == ["None", "acme"]
+    with site.worker():
+        assert site.app.results(sent) == [1, 1, 1, 4]
+        assert site.app.results([site.send("count", 5, key="order/42")]) == [5]
+    assert sorted(site.lines("done")) == ["1", "4", "5"]
+
+
+@scenario(celery="it has no such options yet")
+def test_a_key_and_a_group_survive_a_retry_which_keeps_no_new_task_out(site_on, cluster):
+    site = site_on(cluster, processes=1, retry_delay_s=600)
+    site.send("fail", key="order/42", group="acme")
+    [first] = site.queue.peek()
+    with site.worker():
+        until(lambda: site.lines("tries"), "the first attempt")
+        site.until(delayed=1, leased=0)
+        assert [(one.key, one.group) for one in site.queue.delayed()] == [(first.key, "acme")]
+        site.send("fail", key="order/42", group="acme")
+        until(lambda: len(site.lines("tries")) == 2, "the new task")
+        site.until(delayed=2, leased=0)
+        assert site.queue.cancel(key=first.key) == 2
+
+
+@scenario(celery="it has no such options yet")
+def test_a_task_passes_no_key_or_group_to_the_tasks_that_it_sends(site_on, cluster):
+    site = site_on(cluster, processes=1)
+    site.send("send_when_told", 1, False, key="order/42", group="acme")
+    with site.worker():
+        until(lambda: site.lines("started"), "the first task")
+        site.queue.pause()
+        site.touch("go")
+        [child] = until(site.queue.peek, "the second task")
+    assert child.group is None and child.key != "order/42"
+
+
+@scenario(celery="it has no such options yet")
+def test_the_result_of_a_cancelled_or_replaced_task_ends(site_on, cluster, cancelled, tmp_path):
+    site = site_on(cluster, processes=1, threads=1, tasks=10, retry_delay_s=600)
+    sent = [site.send("count", number, key="export", if_exists="replace") for number in (1, 2)]
+    sent += [site.send("count", 3, delay_s=3_600), site.send("fail", group="retrying")]
+    [delayed] = site.queue.delayed()
+    access = "--endpoints", cluster.endpoints[0]
+    done = command("queue", "cancel", site.queue.name, delayed.id, *access, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    with site.worker():
+        site.until(acked=1, delayed=1, ready=0, leased=0)
+        assert site.queue.cancel(group="retrying") == 1
+        sent.append(site.send("hold", group="running"))
+        until(lambda: site.lines("started"), "the long job")
+        sent.append(site.send("count", 4, group="prefetched"))
+        holds_for(0.5, lambda: site.lines("done") == ["2"])
+        for group in ("running", "prefetched"):
+            assert site.queue.cancel(group=group, running=True) == 1
+        site.touch("go")
+        site.until(ready=0, leased=0, dead=0)
+        assert site.app.results(sent) == [cancelled, 2, cancelled, cancelled, "held", cancelled]
+    assert site.lines("done") == ["2", "held"]
+
+
+@scenario(
+    celery="a chord fails instead, which its own tests check",
+    taskiq="its groups are a pipeline's steps, which test_taskiq_pipelines.py checks",
+    django="django.tasks has no groups",
+)
+def test_a_cancelled_member_counts_once_in_its_group(site_on, cluster, tmp_path):
+    site = site_on(cluster, processes=1)
+    site.touch("no-acks")
+    site.app.send_group([("count", 0), ("count", 1), ("hold",)], callback=("count", 9))
+    waiting, counted, _ = site.queue.peek(3)
+    assert site.queue.cancel([waiting.id]) == 1
+    with site.worker():
+        until(lambda: site.lines("unacked"), "a member that has counted")
+        assert site.queue.cancel([counted.id], running=True) == 1
+    (tmp_path / "no-acks").unlink()
+    with site.worker():
+        until(lambda: len(site.lines("started")) == 2, "the last member's second run")
+        holds_for(3, lambda: site.queue.stats()["put"] == 3)
+        site.touch("go")
+        site.until(acked=2)
+    assert site.lines("done") == ["1", "held", "9"]
+
+
+@scenario(celery="it has no such options yet")
+@pytest.mark.parametrize("when", ["delay_s", "due_at"])
+def test_a_task_runs_at_the_time_that_an_operator_gives_it(site_on, cluster, when):
+    site = site_on(cluster, processes=1)
+    later = {when: 3_600 + (time.time() if when == "due_at" else 0)}
+    sent = [site.send("clock", name, group=name, **later) for name in ("now", "soon")]
+    with site.worker():
+        site.until(consumers=1, delayed=2)
+        moved_at = time.time()
+        assert site.queue.reschedule(group="soon", delay=2) == 1
+        assert site.queue.reschedule(group="now", delay=0) == 1
+        assert site.app.results(sent) == [None, None]
+    assert float(dict(map(str.split, site.lines("times")))["soon"]) > moved_at + 1.9
+
+
+@scenario(celery="its schedules are beat's")
+def test_each_run_of_a_schedule_is_a_task_with_its_own_id(site_on, cluster, client):
+    site = site_on(cluster, every_s=0.2)
+    with site.worker():
+        until(lambda: len(site.lines("done")) >= 5, "five runs")
+        [schedule] = site.queue.schedules()
+        site.queue.pause()
+        site.until(leased=0, dead=0, failed=0)
+        assert (schedule.every, schedule.group) == (0.2, "cron")
+        assert site.lines("done") == ["7"] * len(results_of(site, client))
+
+
+@scenario(celery="its schedules are beat's")
+def test_a_worker_deletes_a_schedule_that_no_worker_has_any_more(site_on, cluster):
+    site = site_on(cluster, processes=1, every_s=3_600)
+    with site.worker():
+        until(site.queue.schedules, "the schedule")
+    site.options = Options(site.options.url, processes=1)
+    with site.worker():
+        until(lambda: not site.queue.schedules(), "the schedule's end", 60)
+
+
+@scenario(celery="it has no such options yet")
+def test_a_tenants_rate_holds_across_workers_and_occupies_none(site_on, cluster):
+    site = site_on(cluster, processes=2, threads=1)
+    site.queue.configure(group_rate="4/s", group_concurrency=10)
+    with site.worker():
+        site.until(consumers=2)
+        for _ in range(13):
+            site.send("clock", "throttled", group="throttled")
+        assert site.app.results([site.send("count", 1, group="other")]) == [1]
+        assert len(site.lines("times")) < 13
+        until(lambda: len(site.lines("times")) == 13, "the throttled tasks")
+    times = sorted(float(line.split()[1]) for line in site.lines("times"))
+    assert times[-1] - times[0] > 2.5
+    assert min(late - early for early, late in zip(times, times[5:], strict=False)) > 0.75
+
+
+@scenario(celery="it has no such options yet")
+def test_a_quiet_tenant_waits_one_round_beside_100_000_tasks_and_a_nodes_kill(site_on):
+    def wait_of(name):
+        """Return how many of the other tenant's tasks start between a task's send and its start."""
+        for _ in range(3):  # A send can fail in the failover.
+            with contextlib.suppress(Exception):
+                site.send("nap", name, group="quiet")
+                break
+        sent_at = len(site.lines("done"))
+        until(lambda: name in site.lines("done"), f"the task {name}", 60)
+        return site.lines("done").index(name) - sent_at
+
+    with new_cluster(3) as cluster:
+        site = site_on(cluster, "lease=10", processes=1, threads=4, has_results=False)
+        task_id = id_of(site.send("nap", "noisy", group="noisy")).encode()
+        [first] = site.queue.peek()
+        for _ in range(100):  # The framework would take minutes to send these.
+            copies = [first.body.replace(task_id, uuid.uuid4().hex.encode()) for _ in range(1_000)]
+            site.queue.put_many(copies, group=first.group, headers=first.headers)
+        site.queue.configure(group_concurrency=1_000)
+        with site.worker():
+            until(lambda: len(site.lines("done")) > 200, "the backlog's first tasks", 120)
+            waits = [wait_of("before")]
+            cluster.kill(cluster.leader(site.queue.stats()["partition"]))
+            waits += [wait_of("during"), wait_of("after")]
+        assert site.queue.stats()["ready"] > 90_000
+    assert max(waits) < 150, "only what the worker has prefetched may come first"
 
 
 @scenario()
