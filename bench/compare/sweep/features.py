@@ -272,6 +272,30 @@ async def cancel(t: Trial) -> None:
                 check(await t.api.cancel(queue, key) == 1, "a job was not cancelled")
 
 
+async def largest_groups(t: Trial) -> None:
+    """Each call lists the `JOBS` largest of `items` tenants."""
+    groups = t.keys(t.size.items)
+    sizes = dict.fromkeys(groups, 1) | {name: 2 + n for n, name in enumerate(groups[:JOBS])}
+    async with t.queue(left=0) as queue:
+        for group, size in sizes.items():
+            await t.plain.put_group(queue, group, [t.value] * size)
+        with t.timed:
+            for _ in range(t.count):
+                largest = await t.api.largest_groups(queue, JOBS)
+                check(largest == groups[:JOBS][::-1], "the wrong groups were listed")
+        for group in groups:
+            await t.plain.cancel_group(queue, group)
+
+
+async def cancel_group(t: Trial) -> None:
+    async with t.queue(left=0) as queue:
+        for group in (groups := t.keys(t.count)):
+            await t.plain.put_group(queue, group, [t.value] * t.size.items)
+        with t.timed:
+            for group in groups:
+                check(await t.api.cancel_group(queue, group) == t.size.items, "jobs were left")
+
+
 async def to_receipt(t: Trial, *, call: str) -> None:
     """Each message is received on another connection before the next one is sent."""
     send, bodies = getattr(t.api, call), t.bodies()
@@ -293,12 +317,22 @@ async def rate_limit(t: Trial, *, strategy: str) -> None:
     check(await left(keys[0]) == max(0, t.size.items - t.count), "hits were miscounted")
 
 
-async def tasks(t: Trial) -> None:
-    """A call enqueues `items` tasks, and reads their results."""
-    text = t.value.decode()
+async def tasks(t: Trial, *, has_options: bool = False) -> None:
+    """A call enqueues `items` tasks, and reads their results.
+
+    With options, each task has a key and a tenant of its own. The peers ignore both.
+    """
+    text, names = t.value.decode(), iter(t.keys(t.count * t.size.items))
+
+    def enqueue() -> Any:
+        if not has_options:
+            return t.api.enqueue(text)
+        name = next(names)
+        return t.api.enqueue_with({"coterie_key": name, "coterie_group": name}, text)
+
     with t.timed:
         for _ in range(t.count):
-            sent = [await t.api.enqueue(text) for _ in range(t.size.items)]
+            sent = [await enqueue() for _ in range(t.size.items)]
             for one in reversed(sent):  # Only the last one needs to be polled for.
                 check(await t.api.result(one) == text, "a task had the wrong result")
 
@@ -353,6 +387,8 @@ FEATURES = {
     "find": Feature(find, VALUES),
     "reschedule": Feature(reschedule),
     "cancel": Feature(cancel),
+    "cancel_group": Feature(cancel_group, BATCHES),
+    "largest_groups": Feature(largest_groups, counts(10, 200)),
     "publish": Feature(partial(to_receipt, call="publish"), VALUES),
     "send": Feature(partial(to_receipt, call="send"), VALUES),
     "fixed_window": Feature(partial(rate_limit, strategy="fixed-window"), LIMITS),
@@ -360,5 +396,6 @@ FEATURES = {
     "sliding_window": Feature(partial(rate_limit, strategy="sliding-window-counter"), LIMITS),
     "task": Feature(tasks, VALUES),
     "burst": Feature(tasks, counts(50)),
+    "tenant_burst": Feature(partial(tasks, has_options=True), counts(50)),
     "chord": Feature(chord, counts(5, 50)),
 }

@@ -25,7 +25,8 @@ class Interface(NamedTuple):
 CACHE = "get set delete incr get_many set_many delete_many"
 MEMOIZE = "memoize_hit memoize_miss"
 LOCKS = "lock shared_lock first_lock"
-QUEUES = "put put_many get_ack consume groups delayed keyed_put find reschedule cancel"
+QUEUES = """put put_many get_ack consume groups delayed keyed_put find reschedule cancel
+    cancel_group largest_groups"""
 LIBRARY = f"{CACHE} cas {MEMOIZE} {LOCKS} semaphore {QUEUES} publish"
 COMMANDS = """get set delete delete_many.1000 first_lock put put_many.1000 get_ack.100B
     keyed_put.100B find.100B reschedule cancel publish.100B"""
@@ -49,9 +50,11 @@ INTERFACES = {
         needs="channels_redis",
         is_volatile=True,
     ),
-    "celery": Interface("task burst chord", "celery.Celery", needs="celery"),
-    "dramatiq": Interface("task burst chord", "dramatiq.Dramatiq", needs="dramatiq"),
-    "taskiq": Interface("task burst", "taskiq.Taskiq", is_async=True, needs="taskiq_redis"),
+    "celery": Interface("task burst tenant_burst chord", "celery.Celery", needs="celery"),
+    "dramatiq": Interface("task burst tenant_burst chord", "dramatiq.Dramatiq", needs="dramatiq"),
+    "taskiq": Interface(
+        "task burst tenant_burst", "taskiq.Taskiq", is_async=True, needs="taskiq_redis"
+    ),
     "django_tasks": Interface(
         "task burst",
         "django_tasks.DjangoTasks",

@@ -30,6 +30,9 @@ class Celery(Api):
     def enqueue(self, *arguments: str) -> Any:
         return self._task.delay(*arguments)
 
+    def enqueue_with(self, options: dict[str, str], *arguments: str) -> Any:
+        return self._task.apply_async(arguments, **options)
+
     def result(self, sent: Any) -> Any:
         return sent.get(timeout=WAIT_S)
 

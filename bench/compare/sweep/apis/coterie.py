@@ -111,6 +111,15 @@ class Coterie(Api):
     def cancel(self, name: str, key: str) -> Any:
         return self._queue(name).cancel(key=key)
 
+    def put_group(self, name: str, group: str, bodies: list[bytes]) -> Any:
+        return self.put_many(name, bodies, group=group)
+
+    def cancel_group(self, name: str, group: str) -> Any:
+        return self._queue(name).cancel(group=group)
+
+    async def largest_groups(self, name: str, count: int) -> list[str]:
+        return [one.name for one in await result_of(self._queue(name).groups(count))]
+
     def reschedule(self, name: str, key: str, delay: float) -> Any:
         return self._queue(name).reschedule(key=key, delay=delay)
 

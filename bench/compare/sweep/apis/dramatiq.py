@@ -46,6 +46,9 @@ class Dramatiq(Api):
     def enqueue(self, *arguments: str) -> Any:
         return self._task.send(*arguments)
 
+    def enqueue_with(self, options: dict[str, str], *arguments: str) -> Any:
+        return self._task.send_with_options(args=arguments, **options)
+
     def result(self, sent: Any) -> Any:
         return sent.get_result(block=True, timeout=1000 * WAIT_S)
 

@@ -121,6 +121,13 @@ class Http(Api):
     def cancel(self, name: str, key: str) -> Any:
         return self._call(f"POST /api/queue/cancel?name={name}&key={key}")["count"]
 
+    def cancel_group(self, name: str, group: str) -> Any:
+        return self._call(f"POST /api/queue/cancel?name={name}&group={group}")["count"]
+
+    def largest_groups(self, name: str, count: int) -> list[str]:
+        listed = self._call(f"GET /api/queue/groups?name={name}&n={count}")["groups"]
+        return [one["name"] for one in listed]
+
     def reschedule(self, name: str, key: str, delay: float) -> Any:
         request = f"POST /api/queue/reschedule?name={name}&key={key}&delay={delay}"
         return self._call(request)["count"]

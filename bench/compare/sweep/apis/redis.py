@@ -144,6 +144,18 @@ class Redis(Api):
     def cancel(self, name: str, key: str) -> Any:
         return self._script(CANCEL, name, key)
 
+    def put_group(self, name: str, group: str, bodies: list[bytes]) -> Any:
+        """Each tenant has a list, and a sorted set has their lengths."""
+        pipeline = self.client.pipeline().rpush(group, *bodies)
+        return pipeline.zincrby(f"{name}:groups", len(bodies), group).execute()
+
+    async def cancel_group(self, name: str, group: str) -> Any:
+        pipeline = self.client.pipeline().llen(group).delete(group).zrem(f"{name}:groups", group)
+        return (await result_of(pipeline.execute()))[0]
+
+    async def largest_groups(self, name: str, count: int) -> list[str]:
+        return [one.decode() for one in await self.redis.zrevrange(f"{name}:groups", 0, count - 1)]
+
     def reschedule(self, name: str, key: str, delay: float) -> Any:
         return self._script(RESCHEDULE, name, key, time.time() + delay)
 

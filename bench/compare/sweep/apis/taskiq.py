@@ -47,5 +47,8 @@ class Taskiq(Api):
     def enqueue(self, *arguments: str) -> Any:
         return self._task.kiq(*arguments)
 
+    def enqueue_with(self, options: dict[str, str], *arguments: str) -> Any:
+        return self._task.kicker().with_labels(**options).kiq(*arguments)
+
     async def result(self, sent: Any) -> Any:
         return (await sent.wait_result(POLL_S, WAIT_S)).return_value
