@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from ....bus.timers import monotonic
@@ -49,6 +50,10 @@ READS_MAX = 5
 
 NAMINGS_MAX = 1_000
 """Attempts to find names under which a value's parts fit their partitions."""
+
+CHOICES = 16
+"""Of so many names, the one that spreads the parts best is taken. Full nodes keep few of them in
+one partition."""
 
 _HEAD = re.compile(re.escape(HEAD_MARK) + rb"([0-9a-f-]{32}) ([0-9]{1,5})")
 _PART = re.compile(r"chunk\.(?P<write>(?P<time>[0-9a-f]{9})-[0-9a-f]{22})\.\w+/(?P<key>.*)")
@@ -219,9 +224,9 @@ class LargeValues:
         if room is not None:
             sizes = functools.partial(self._sizes, size=len(value), tag=tag)
             fitting = (one for one in heads if room.holds(sizes(one)))
-            if not room.is_ample(sizes(head)) or not (found := next(fitting, None)):
+            if not room.is_ample(sizes(head)) or not (found := list(islice(fitting, CHOICES))):
                 raise too_large
-            head = found
+            head = min(found, key=lambda one: room.most_in_one(sizes(one)))
         try:
             if self._hides_key(head):
                 self.remote.set(_owner(head.write), self.name_of(key).encode(), ttl=ttl)

@@ -29,19 +29,25 @@ class Room(NamedTuple):
 
     def holds(self, sizes: Mapping[str, int]) -> bool:
         """Whether entries with these names and sizes can be stored together."""
+        return self.most_in_one(sizes) <= self.share_bytes
+
+    def most_in_one(self, sizes: Mapping[str, int]) -> int:
+        """The memory that they take in the partition that gets most."""
         groups = [partition_of(partition_key((self.cache, key)), self.partitions) for key in sizes]
-        return self._fit(groups, sizes)
+        return _most_in_one(groups, sizes)
 
     def is_ample(self, sizes: Mapping[str, int]) -> bool:
         """Whether they fit under many names. The samples are fixed, so the answer is too."""
         draw, groups = random.Random(0).choices, range(self.partitions)
-        return any(self._fit(draw(groups, k=len(sizes)), sizes) for _ in range(SAMPLES))
+        placements = (draw(groups, k=len(sizes)) for _ in range(SAMPLES))
+        return any(_most_in_one(one, sizes) <= self.share_bytes for one in placements)
 
-    def _fit(self, groups: list[int], sizes: Mapping[str, int]) -> bool:
-        used: Counter[int] = Counter()
-        for group, (key, size) in zip(groups, sizes.items(), strict=True):
-            used[group] += memory_needed(key, b"") + size
-        return max(used.values()) <= self.share_bytes
+
+def _most_in_one(groups: list[int], sizes: Mapping[str, int]) -> int:
+    used: Counter[int] = Counter()
+    for group, (key, size) in zip(groups, sizes.items(), strict=True):
+        used[group] += memory_needed(key, b"") + size
+    return max(used.values())
 
 
 async def room_of(cache: AsyncCache) -> Room | None:

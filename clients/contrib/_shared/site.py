@@ -54,11 +54,6 @@ class Site:
         """
         return self.client.cache(self.url.prefix + name + RESULTS_SUFFIX, **RESULT_SETTINGS)
 
-    def configure(self, queue: Queue) -> int:
-        """Apply the URL's settings to a queue that may exist, and return its `max_deliveries`."""
-        queue.configure()
-        return int(queue.stats()["settings"]["max_deliveries"])
-
     def async_queue(self, name: str) -> AsyncQueue:
         name = self.url.prefix + name
         return self._async_client().queue(name, defaults=QUEUE_DEFAULTS, **self.url.queue)

@@ -224,6 +224,14 @@ class Router(Backend):
                 self._quotas.account.release(cache, more)
                 self._memory.durable += more  # until it is measured again
 
+    def give_way(self) -> None:
+        """Evict a step of the durable caches that may lose keys, if a replica is short."""
+        if step := self._quotas.to_give_way(self._home.group):
+            self._ceilings.give_way(*step)
+            self._ceilings.propose()
+        else:
+            self._ceilings.on_room()
+
     def propose_writes(self) -> None:
         if self._held:
             prepared = self._machine.declarations.prepared

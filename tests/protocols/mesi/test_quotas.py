@@ -141,8 +141,11 @@ def test_exhausted_memory_refuses_no_write_of_an_evicting_cache(monkeypatch):
 def test_a_cache_below_the_floor_grows_at_the_cost_of_the_largest():
     cluster, memory = evicting_cache_on_a_full_node()
     evicting(cluster, "sessions")
+    cluster.run(1)
+    before = cluster.call(1, Size("pages")).count
     assert write(cluster, "sessions", 50).memory >= FLOOR
-    assert 6 <= cluster.call(1, Size("pages")).count < 10
+    pages = cluster.logs[1].machine.tables["pages"]
+    assert len(pages.rows) < before and pages.memory >= 2 * FLOOR  # They share the quarter.
     assert memory.measure_durable() <= LIMIT
 
 
@@ -258,3 +261,27 @@ def test_an_evicting_cache_on_a_full_node_keeps_a_key_that_is_read():
         assert cluster.call(1, GetTtl("pages", "old3")).version
         assert cluster.call(1, Set("pages", f"new{n}", bytes(2_000))).done
     assert "new9" not in cluster.logs[1].machine.tables["pages"].rows
+
+
+def test_a_large_row_on_a_full_node_outlasts_the_next_small_writes():
+    cluster, _ = evicting_cache_on_a_full_node()
+    assert cluster.call(1, Set("pages", "part", bytes(50_000))).done
+    assert "part" in write(cluster, "pages", 3).rows
+    table = write(cluster, "pages", 60, size=101)
+    assert "part" not in table.rows and table.memory < 50_000
+
+
+def test_evicting_caches_give_way_to_one_that_evicts_nothing():
+    cluster, memory = limited()
+    evicting(cluster, *(sites := [f"{name}.results" for name in "abcd"]))
+    for site in sites:
+        write(cluster, site, 40, size=2_000)
+    for n in range(40):
+        assert cluster.call(1, Set("chords", str(n), bytes(4_000))).done
+        cluster.run(0.2)
+    assert memory.measure_durable() <= LIMIT
+    for n in range(40, 100):
+        cluster.call(1, Set("chords", str(n), bytes(4_000)))
+        cluster.run(0.2)
+    kept = sum(cluster.logs[1].machine.tables[site].memory for site in sites)
+    assert 3 * FLOOR <= kept <= 6 * FLOOR
