@@ -13,6 +13,7 @@ export const PAGE = 10;
 
 export const read = (name, query) => call("api/queue/messages", { name, limit: PAGE, ...query });
 
+const ADAPTERS_OWN = /-schedule-version$/; // a header that tells an operator nothing
 const FRAMEWORKS = { celery: "Celery", dramatiq: "Dramatiq", taskiq: "taskiq", django: "Django" };
 
 /** A task's call or else the body's text, with what else a put has said about it. */
@@ -21,7 +22,7 @@ export function body({ body, binary, size, headers, task, key, group, priority }
   const facts = [
     ...(task ? [task.id && `${FRAMEWORKS[task.framework]} task ${task.id}`] : [size != null && bytes(size), binary && "base64"]),
     shownKey && `key ${shownKey}`, group && `group ${group}`, priority && `priority ${priority}`,
-    ...Object.entries(headers).map((pair) => pair.join(": ")),
+    ...Object.entries(headers).filter(([name]) => !(task && ADAPTERS_OWN.test(name))).map((pair) => pair.join(": ")),
   ];
   const text = task ? h("pre.call", escaped(task.call)) : h("pre", body);
   return [text, h("small.name", escaped(facts.filter(Boolean).join(" · "))), remark];

@@ -24,7 +24,7 @@ const FINISHED = ["succeeded", "acknowledged", "removed"]; // Their messages are
 function lastRun({ last_run: run }) {
   if (!run) return "–";
   return [
-    h("span.whole", time(run.at)),
+    time(run.at),
     h("small", ui.badge(run.outcome, TONES[run.outcome]), !FINISHED.includes(run.outcome) && [" ", open(`job ${run.id}`, run)]),
     run.failure && h("small.name", escaped(run.failure)),
   ];
