@@ -127,7 +127,7 @@ class CoterieBroker(dramatiq.Broker):
             copy.options.pop("eta", None)
         self.emit_before("enqueue", copy, delay)
         if isinstance(message, Delivery):
-            job = JobOptions(message.lease.key, group=message.lease.group).for_retry()
+            job = JobOptions(message.job.message.key, group=message.job.message.group).for_retry()
         else:
             job = call(lambda: self._check(copy))
         delay_s = seconds_until_due(copy) if delay is None else delay / 1000

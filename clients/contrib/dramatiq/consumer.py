@@ -61,7 +61,6 @@ class Delivery(dramatiq.MessageProxy):
     def __init__(self, message: dramatiq.Message[Any], job: Job, consumer: Consumer) -> None:
         super().__init__(message)
         self.job = job
-        self.lease = job.message
         self.consumer = consumer
         self.failure = ""
         self.retry: Put | None = None

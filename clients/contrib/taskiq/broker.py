@@ -27,7 +27,7 @@ from .migration.long_delays import remaining_delay_s
 from .pipelines import STEP_NUMBER, PipelineKeeper, check_steps
 from .retries import DelayRemover
 from .schedules import CACHE, HEADER, decode, put_of
-from .tasks import DELAY_IS_GIVEN, Task
+from .tasks import DELAY_IS_GIVEN, Task, copy_labels_of_shared_tasks
 
 
 class CoterieBroker(AsyncBroker):
@@ -46,6 +46,7 @@ class CoterieBroker(AsyncBroker):
         super().__init__()
         self._schedules = Schedules("taskiq", schedules or {}, HEADER, CACHE)
         self.decorator_class = Task
+        copy_labels_of_shared_tasks()
         self.queue_name = queue_name
         self._url = url
         self._sender = Site(url)

@@ -1,13 +1,15 @@
-"""Marks a `delay` that a caller gives in place of the decorator's.
+"""Keeps a caller's labels apart from the decorator's, which taskiq merges.
 
-taskiq merges the two before a broker sees them, but only the decorator's can be a back-off.
+Only the decorator's `delay` can be a back-off, so a caller's gets a mark.
 """
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 from taskiq import AsyncTaskiqDecoratedTask
+from taskiq.brokers.shared_broker import SharedDecoratedTask
 from taskiq.kicker import AsyncKicker
 
 DELAY_IS_GIVEN = "_delay_is_given"
@@ -25,3 +27,17 @@ class _Kicker(AsyncKicker[Any, Any]):
         if "delay" in labels and "delay" in self.labels:
             labels[DELAY_IS_GIVEN] = True
         return super().with_labels(**labels)
+
+
+@functools.cache
+def copy_labels_of_shared_tasks() -> None:
+    """taskiq writes a caller's labels into a shared task, whose later sends would have its key."""
+    kicker_of = SharedDecoratedTask.kicker
+
+    @functools.wraps(kicker_of)
+    def with_own_labels(task: SharedDecoratedTask[Any, Any]) -> AsyncKicker[Any, Any]:
+        kicker = kicker_of(task)
+        kicker.labels = dict(kicker.labels)
+        return kicker
+
+    SharedDecoratedTask.kicker = with_own_labels  # type: ignore[method-assign, assignment]

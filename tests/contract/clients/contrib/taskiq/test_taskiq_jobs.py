@@ -5,7 +5,7 @@ import contextlib
 import uuid
 
 import pytest
-from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends
+from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, async_shared_broker
 from taskiq.acks import AcknowledgeType
 from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
@@ -78,6 +78,17 @@ def test_a_senders_labels_outrank_the_decorators_and_an_unknown_one_is_refused(b
     run(broker, main)
     seen = [(one.key, one.group) for one in queue.peek(9)]
     assert seen == [("all", "shared"), ("own", "7"), (None, None)]
+
+
+def test_a_shared_task_keeps_no_label_of_an_earlier_send(broker, queue):
+    task = async_shared_broker.register_task(lambda: None, uuid.uuid4().hex)
+
+    async def main():
+        await task.kicker().with_broker(broker).with_labels(coterie_key="k").kiq()
+        await task.kicker().with_broker(broker).kiq()
+
+    run(broker, main)
+    assert [one.key for one in queue.peek(9)] == ["k", None]
 
 
 def test_a_duplicates_own_result_names_the_task_that_was_kept(broker, queue):
