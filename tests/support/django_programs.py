@@ -35,7 +35,6 @@ DATABASES = {one: {**SQLITE, **SERVER, "NAME": one + NAMESPACE} for one in ("def
 SITE = {"SECRET_KEY": "test", "INSTALLED_APPS": [APP], "DATABASES": DATABASES}
 SITE["TASKS"] = {"default": BACKEND, "second": BACKEND}
 """
-BOTH = 'OPTIONS["DATABASES"] = ["default", "other"]'
 HELPERS = """
 settings.configure(**SITE)
 django.setup()
@@ -104,8 +103,10 @@ def waiting():
 def elsewhere(function):
     # Starts a function on another thread, which has its own connections.
     def run():
-        with contextlib.closing(connections["default"]):
+        try:
             return function()
+        finally:
+            connections.close_all()
     return ThreadPoolExecutor(1).submit(run)
 """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
+from functools import partial
 from typing import Any, ClassVar
 
 from django.conf import settings  # type: ignore[import-untyped]
@@ -64,9 +65,9 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTaskBackend(f"the OPTIONS of TASKS[{alias!r}]: {error}") from None
         self.supports_get_result = self.settings["RESULT_TTL"] > 0
         self._names = QueueNames(self.queues)
-        self.databases = Databases(alias, *(self.settings[name] for name in options.ALIASES))
+        self.databases = Databases(alias, self.settings["IGNORED_DATABASES"])
         namespace = parse_worker_url(self.settings["URL"]).prefix.removesuffix(".")
-        self._outbox = Outbox(self.databases, namespace, self._send_row)
+        self._outbox = Outbox(self.databases, namespace, lambda: self.site, self._send_row)
 
     @property
     def site(self) -> Site:
@@ -102,14 +103,15 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
         transactions = self.databases.transactions()
         message_key = self._message_key(task)
         needs_row = bool(transactions) or self._has_unsent_changes(task.queue_name, message_key)
-        task_id = ids.new_id(task.queue_name, message_key, is_in_outbox=needs_row)
+        first = transactions[0] if transactions else ""
+        task_id = ids.new_id(task.queue_name, message_key, is_in_outbox=needs_row, database=first)
         record = Record.of(task, args, kwargs, task_id, self.alias)
         record.times["enqueued_at"] = timezone.now().isoformat()
         result = record.to_result(self.alias)
         self._check_sendable(record)
         self._names.remember(record.queue_name)
         if needs_row:
-            self._outbox.add(record, transactions)
+            self.patience.call(partial(self._outbox.add, record, transactions))
         elif (kept := Sender(self._finder).enqueue(record, self.patience)) is not record:
             return kept.to_result(self.alias)
         task_enqueued.send(type(self), task_result=result)
@@ -120,7 +122,8 @@ class CoterieBackend(BaseTaskBackend):  # type: ignore[misc]
         return "" if key is None else ids.key_digest(self.alias, task.module_path, key)
 
     def _has_unsent_changes(self, queue_name: str, message_key: str) -> bool:
-        return bool(message_key) and self._outbox.has_rows(ids.queue_tag(queue_name) + message_key)
+        has_rows = partial(self._outbox.has_rows, ids.queue_tag(queue_name) + message_key)
+        return bool(message_key) and self.patience.call(has_rows)
 
     def _check_sendable(self, record: Record) -> None:
         """Raise `BadName` or `TooLarge` now, because after a commit nobody could handle them."""

@@ -28,65 +28,69 @@ _names: dict[tuple[str, str], str] = {}
 
 
 class Databases(NamedTuple):
-    """The options `DATABASES` and `IGNORED_DATABASES` of one backend."""
+    """The databases of one backend. `ignored` is its option `IGNORED_DATABASES`."""
 
     backend: str
-    listed: Sequence[str]
     ignored: Sequence[str]
 
     def in_use(self) -> list[str]:
-        """Return the databases in which workers look for rows. It connects to none."""
-        return [one for one in self.listed if _is_real(one)] if is_installed() else []
+        """Return the databases that may have rows, from the main one. It connects to none."""
+        found = [one for one in self._followed() if one == main() or _may_migrate(one)]
+        return sorted(found, key=lambda one: one != main()) if is_installed() else []
 
     def transactions(self) -> list[str]:
         """Return the databases whose commits a change must wait for. Raises if it cannot."""
-        found = [one for one in in_transaction() if one not in self.ignored]
-        if found and not is_installed():
+        if not (found := [one for one in in_transaction() if one in self._followed()]):
+            return []
+        if not is_installed():
             raise InvalidTaskBackend(f"a transaction's tasks need the table {TABLE}; {INSTALL}")
-        if found and set(found).isdisjoint(self.listed):
-            raise InvalidTaskBackend(f"{self._unlisted(found[0])}; {self._to_list(found[0])}")
-        found = [one for one in found if one in self.listed or not _is_replica(one)]
-        for database in found:
+        in_use = self.in_use()
+        # A router keeps the table out of a read-only database, whose commit changes nothing.
+        for database in [one for one in found if one in in_use or _is_written(one)] or found:
             self.require_table(database)
-        return found
+        return [one for one in in_use if one in found]
 
     def require_table(self, database: str) -> None:
-        if table_name(database) is None:
-            step = _to_migrate(database) if database in self.listed else self._to_list(database)
+        if database not in self.in_use() or table_name(database) is None:
             raise InvalidTaskBackend(
                 f"the database {database!r} lacks the current table {TABLE}, which holds the "
-                f"tasks of its transactions; {step}"
+                f"tasks of its transactions; {self._to_migrate(database)}"
             )
 
     def check(self) -> Iterator[Any]:
         """Yield the messages of the system check. It connects to no database."""
-        real = [one for one in db.connections if _is_real(one) and one not in self.ignored]
-        if real and not is_installed():
+        if self._followed() and not is_installed():
             text = "A task cannot be enqueued in a transaction."
             yield checks.Warning(text, f"To allow it, {INSTALL}", id=f"{App.label}.W001")
             return
-        for database in real:
+        for database in self._followed():
             given = db.connections.settings[database]
-            if database not in self.listed:
-                if not _is_replica(database):
-                    text, step = self._unlisted(database), self._to_list(database)
-                    yield checks.Warning(text, step, id=f"{App.label}.W002")
-            elif not _may_migrate(database):
+            if not _may_migrate(database):
                 text = f"A router keeps the table {TABLE} out of the database {database!r}."
-                yield checks.Warning(text, _to_migrate(database), id=f"{App.label}.W003")
+                yield checks.Warning(text, self._to_migrate(database), id=f"{App.label}.W002")
             elif db.connections[database].vendor == "sqlite" and _upgrades_its_lock(given):
                 text = "A transaction that reads and then enqueues can fail: database is locked."
                 step = f'Add "transaction_mode": "IMMEDIATE" to DATABASES[{database!r}]["OPTIONS"].'
-                yield checks.Warning(text, step, id=f"{App.label}.W004")
+                yield checks.Warning(text, step, id=f"{App.label}.W003")
 
-    def _unlisted(self, database: str) -> str:
-        return f"TASKS[{self.backend!r}] cannot follow a transaction of the database {database!r}"
+    def _followed(self) -> list[str]:
+        return [one for one in db.connections if _is_primary(one) and one not in self.ignored]
 
-    def _to_list(self, database: str) -> str:
-        return (
-            f"add {database!r} to that backend's option DATABASES, and {_to_migrate(database)}. "
-            "If tasks need not wait for its commits, add it to IGNORED_DATABASES instead"
+    def _to_migrate(self, database: str) -> str:
+        migrate = f"python manage.py migrate {App.label}"
+        step = f"run: {migrate} --database={database}"
+        if _may_migrate(database):
+            return step
+        return (  # Django records a migration that a router has skipped.
+            f"let your router's allow_migrate accept the app {App.label} there, run: {migrate} "
+            f"zero --fake --database={database}, and {step}. If tasks need not wait for its "
+            f"commits, add it to the option IGNORED_DATABASES of TASKS[{self.backend!r}] instead"
         )
+
+
+def main() -> str:
+    """Return the database in which any task may have rows. With django-tenants, it has those."""
+    return str(getattr(settings, "TENANT_DB_ALIAS", db.DEFAULT_DB_ALIAS))
 
 
 def in_transaction() -> list[str]:
@@ -149,27 +153,19 @@ def _name_with_schema(connection: Any, cursor: Any) -> str | None:
     return f'"{schemas[0]}"."{TABLE}"'
 
 
-def _to_migrate(database: str) -> str:
-    migrate = f"python manage.py migrate {App.label}"
-    if _may_migrate(database):
-        return f"run: {migrate} --database={database}"
-    return (  # Django records a migration that a router has skipped.
-        f"let your router's allow_migrate accept the app {App.label} there, and run: "
-        f"{migrate} zero --fake --database={database}; {migrate} --database={database}"
-    )
-
-
 def _may_migrate(database: str) -> bool:
-    """Only advice uses it, because a router's answer may depend on the current tenant."""
+    """For the main database, a router's answer may depend on the current tenant."""
     return bool(db.router.allow_migrate(database, App.label, model_name="outboxrow"))
 
 
-def _is_real(database: str) -> bool:
-    return bool(db.connections.settings[database]["ENGINE"] != "django.db.backends.dummy")
+def _is_written(database: str) -> bool:
+    return any(db.router.db_for_write(model) == database for model in apps.get_models())
 
 
-def _is_replica(database: str) -> bool:
-    return bool(db.connections.settings[database]["TEST"]["MIRROR"])
+def _is_primary(database: str) -> bool:
+    """Whether it is neither a replica nor Django's placeholder for a missing database."""
+    given = db.connections.settings[database]
+    return given["ENGINE"] != "django.db.backends.dummy" and not given["TEST"]["MIRROR"]
 
 
 def _upgrades_its_lock(given: dict[str, Any]) -> bool:

@@ -7,7 +7,7 @@ An id has 32 hex digits, and fits a column for UUIDs:
 | 12 | random |
 | 1 | flags, in the place of a UUID's version. Release 0.8 wrote random UUIDs, which have none |
 | 3 | a digest of the queue's name |
-| 16 | a digest of the task's key; random if it has none |
+| 16 | a digest of the task's key. Without one, 4 name the database of its row, and 12 are random |
 """
 
 from __future__ import annotations
@@ -29,9 +29,15 @@ def key_digest(backend: str, path: str, key: str) -> str:
     return digest(f"{backend}\0{path}\0{key}", 16)
 
 
-def new_id(queue_name: str, message_key: str, *, is_in_outbox: bool) -> str:
+def new_id(queue_name: str, message_key: str, *, is_in_outbox: bool, database: str = "") -> str:
     flags = (_HAS_KEY if message_key else 0) | (_IN_OUTBOX if is_in_outbox else 0)
-    return _join(secrets.token_hex(6), flags, queue_name, message_key or secrets.token_hex(8))
+    last = message_key or digest(database, 4) + secrets.token_hex(6)
+    return _join(secrets.token_hex(6), flags, queue_name, last)
+
+
+def names_database(subject: str, database: str) -> bool:
+    """Whether a task without a key was enqueued in a transaction of this database."""
+    return subject[3:7] == digest(database, 4)
 
 
 def id_of_run(queue_name: str, schedule: str, due_at: float) -> str:

@@ -14,8 +14,7 @@ NUMBERS = {"RESULT_TTL": 86_400, "RETRIES": 0, "RETRY_DELAY": 1, "TIME_LIMIT": 0
 """With their defaults. Times are in seconds."""
 LIMITS = {"GROUP_CONCURRENCY": 1, "MAX_RATE": None}
 """Settings of the queues, with their defaults. Each is one value for all, or a dict by queue."""
-ALIASES = {"DATABASES": ("default",), "IGNORED_DATABASES": ()}
-NAMES = ("URL", *NUMBERS, *LIMITS, *ALIASES, "SCHEDULES")
+NAMES = ("URL", *NUMBERS, *LIMITS, "IGNORED_DATABASES", "SCHEDULES")
 
 
 def check_number(name: str, value: object) -> None:
@@ -27,7 +26,7 @@ def checked(given: Mapping[str, Any], queues: Collection[str]) -> dict[str, Any]
     """Return the options with their defaults. Raises ValueError or TypeError."""
     if unknown := given.keys() - NAMES:
         raise ValueError(f"unknown option {min(unknown)!r}; use {', '.join(NAMES)}")
-    options: dict[str, Any] = {"URL": "coterie://", "SCHEDULES": {}, **NUMBERS, **ALIASES, **given}
+    options: dict[str, Any] = {"URL": "coterie://", "SCHEDULES": {}, **NUMBERS, **given}
     parse_worker_url(options["URL"])
     for name in NUMBERS:
         check_number(name, options[name])
@@ -35,14 +34,10 @@ def checked(given: Mapping[str, Any], queues: Collection[str]) -> dict[str, Any]
         value = options.get(name)
         if queues and isinstance(value, Mapping) and (unknown := value.keys() - queues):
             raise ValueError(f"{name} names the queue {min(unknown)!r}, which QUEUES lacks")
-    for name in ALIASES:
-        if not isinstance(options[name], list | tuple):
-            raise TypeError(f"{name} must be a list of the aliases of databases")
-        if absent := [one for one in given.get(name, ()) if one not in db.connections]:
-            raise ValueError(f"{name} names {absent[0]!r}, which the setting DATABASES lacks")
-    options["DATABASES"] = [*dict.fromkeys(options["DATABASES"])]
-    if both := set(options["DATABASES"]) & set(options["IGNORED_DATABASES"]):
-        raise ValueError(f"IGNORED_DATABASES names {min(both)!r}; remove that from DATABASES")
+    if not isinstance(ignored := options.setdefault("IGNORED_DATABASES", ()), list | tuple):
+        raise TypeError("IGNORED_DATABASES must be a list of the aliases of databases")
+    if absent := [one for one in ignored if one not in db.connections]:
+        raise ValueError(f"IGNORED_DATABASES names {absent[0]!r}, which DATABASES lacks")
     if not isinstance(options["SCHEDULES"], Mapping):
         raise TypeError("SCHEDULES must be a dict, with a name for each periodic task")
     return options

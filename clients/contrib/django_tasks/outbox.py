@@ -8,7 +8,11 @@ Whoever sends a row first sends the earlier rows of its subject. It does not wai
 which may be paused. So a row may have several senders at once, and `sender.py` makes that safe.
 
 With transactions in several databases, each of them gets a row. The change counts as committed once
-all these copies can be read. Senders take the copy in the first of the listed databases.
+all these copies can be read. Senders take the copy in the first of these databases.
+
+Only workers read all databases. A subject's rows are sought in the main one, in the one that its id
+names, and in those that the cluster *lists* for its kind. A transaction lists any other database
+before it writes a row there. So a database that has only its own plain tasks holds up no others.
 """
 
 from __future__ import annotations
@@ -28,12 +32,16 @@ from weakref import WeakValueDictionary
 from django import db  # type: ignore[import-untyped]
 from django.db import transaction  # type: ignore[import-untyped]
 
+from ...cache.keys import key
+from ...errors import CoterieError
+from .._shared.site import Site
 from .._shared.workers.jobs import describe
 from .._shared.workers.waiting import OUTAGE_ERRORS, Patience, in_thread
 from . import ids
 from .changes import Change, Plan, is_contended, subject_of
-from .databases import TABLE, Databases, in_transaction, table_name, use_autocommit
+from .databases import TABLE, Databases, in_transaction, main, table_name, use_autocommit
 from .records import Record
+from .store import NOTES
 from .table import Row, Table
 
 FIRST_WAIT_S, WAIT_MAX_S = 5.0, 300.0
@@ -68,11 +76,17 @@ class Outbox:
     """One backend's rows in all its databases. `apply` sends a row, and deletes it."""
 
     def __init__(
-        self, databases: Databases, namespace: str, apply: Callable[[Row, Plan], None]
+        self,
+        databases: Databases,
+        namespace: str,
+        site: Callable[[], Site],
+        apply: Callable[[Row, Plan], None],
     ) -> None:
         self.databases = databases
         self._table = partial(Table, databases.backend, namespace)
+        self._site = site
         self._apply = apply
+        self._listed: set[str] = set()
         self._paused_until = -math.inf
         self._skipped_until: dict[str, float] = {}
 
@@ -83,8 +97,10 @@ class Outbox:
         """
         if not transactions:
             self._paused_until = -math.inf  # Its caller may rely on the effect.
-            with transaction.atomic(database := self._migrated()[0]):
+            with transaction.atomic(database := self._related(subject_of(change))[0]):
                 return self.add(change, [database])
+        if not _is_implied(subject_of(change), transactions[0]):
+            self._list(subject_of(change), transactions[0])
         task_id = change.id if isinstance(change, Record) else secrets.token_hex(16)
         for database in transactions:
             self._table(database).insert(task_id, change, transactions, FIRST_WAIT_S)
@@ -103,8 +119,10 @@ class Outbox:
         if pending.uncommitted or time.monotonic() < self._paused_until:
             return
         try:
-            databases = self._migrated() if is_contended(pending.change) else pending.databases
-            self._send(subject_of(pending.change), databases, only_due=False)
+            subject, databases = subject_of(pending.change), pending.databases
+            if is_contended(pending.change):
+                databases = self._related(subject, databases)
+            self._send(subject, databases, only_due=False)
         except Exception as error:
             if isinstance(error, OUTAGE_ERRORS):
                 self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
@@ -121,11 +139,18 @@ class Outbox:
         ]
 
     def has_rows(self, subject: str) -> bool:
-        return bool(self._rows(subject, self._migrated()))
+        try:
+            return bool(self._rows(subject, self._related(subject)))
+        except AssertionError:  # Django's tests raise it for a database that they have not set up.
+            return False
 
     def plan(self, subject: str) -> Plan:
         """Return what the subject's committed rows, and this thread's own, will do."""
-        databases = self._migrated()
+        own = self.uncommitted(subject)
+        if any(isinstance(one, Record) for one in own):  # A test's own task needs no cluster.
+            databases = [one for one in self.databases.in_use() if one in in_transaction()]
+        else:
+            databases = self._related(subject)
         if not any(self._table(one).is_in_strict_transaction() for one in databases):
             return Plan(_changes(self._rows(subject, databases)))
 
@@ -135,7 +160,7 @@ class Outbox:
             finally:
                 db.connections.close_all()
 
-        return Plan([*_changes(in_thread(read_outside).result()), *self.uncommitted(subject)])
+        return Plan([*_changes(in_thread(read_outside).result()), *own])
 
     def send_leftovers(self, database: str, patience: Patience, everything: bool) -> int:
         """Send a database's rows that are due, or all of them, and return their count."""
@@ -163,12 +188,13 @@ class Outbox:
         subject = row.subject or ids.subject(row.task_id)
         is_plain = subject == ids.subject(row.task_id) and not ids.has_key(row.task_id)
         try:
-            for database in row.databases if is_plain else {*row.databases, *self.databases.listed}:
+            for database in row.databases:
                 use_autocommit(database)
             if self._has_all_copies(row):
-                return self._send(
-                    subject, row.databases if is_plain else self._migrated(), only_due
-                )
+                databases = row.databases if is_plain else self._related(subject, row.databases)
+                for database in databases:
+                    use_autocommit(database)
+                return self._send(subject, databases, only_due)
             if row.table.take(row, _wait_s(row)) and row.table.has_outlived_transactions(row):
                 row.table.delete(row.id)
         except OUTAGE_ERRORS:
@@ -209,12 +235,12 @@ class Outbox:
 
     def _rows(self, subject: str, databases: Sequence[str]) -> list[Row]:
         """Return one copy of each change. Only their times can order the rows of two databases."""
-        listed = [one for one in self.databases.listed if one in databases]
-        found = [self._table(one).read(subject) for one in listed]
+        ordered = [one for one in self.databases.in_use() if one in databases]
+        found = [self._table(one).read(subject) for one in ordered]
         return [
             row
             for row in heapq.merge(*found, key=lambda row: row.created_at)
-            if row.table.database == next(one for one in listed if one in row.databases)
+            if row.table.database == next(one for one in ordered if one in row.databases)
             and self._has_all_copies(row)
         ]
 
@@ -224,8 +250,38 @@ class Outbox:
     def _other_tables(self, row: Row) -> list[Table]:
         return [self._table(one) for one in row.databases if one != row.table.database]
 
-    def _migrated(self) -> list[str]:
-        return [one for one in self.databases.in_use() if table_name(one)]
+    def _related(self, subject: str, known: Sequence[str] = ()) -> list[str]:
+        """Return the migrated databases that may have rows of a subject."""
+
+        def is_related(database: str) -> bool:
+            if database in known or _is_implied(subject, database):
+                return True
+            return self._entry(subject, database) in self._site().cache(NOTES)
+
+        return [one for one in self.databases.in_use() if is_related(one) and table_name(one)]
+
+    def _list(self, subject: str, database: str) -> None:
+        """List a database for good. A failure refuses no transaction; the next one tries again."""
+        entry = self._entry(subject, database)
+        if entry in self._listed or time.monotonic() < self._paused_until:
+            return
+        try:
+            if entry not in (notes := self._site().cache(NOTES)):
+                notes.set(entry, b"")
+            self._listed.add(entry)
+        except CoterieError as error:
+            if isinstance(error, OUTAGE_ERRORS):
+                self._paused_until = time.monotonic() + OUTAGE_PAUSE_S
+            logger.warning("Cannot yet list the outbox of %r: %s", database, describe(error))
+
+    def _entry(self, subject: str, database: str) -> str:
+        """A subject's kind is its queue, and whether it is a key or which database it names."""
+        named = [one for one in ("", *db.connections) if ids.names_database(subject, one)]
+        return key("database", self.databases.backend, subject[: 7 if named else 3], database)
+
+
+def _is_implied(subject: str, database: str) -> bool:
+    return database == main() or ids.names_database(subject, database)
 
 
 def _is_open_here(connection: Any) -> bool:

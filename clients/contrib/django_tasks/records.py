@@ -130,6 +130,8 @@ class Record:
     key: str = ""
     replaces: bool = False
     group: str = ""
+    send_id: str = ""
+    """Only the task of a row that release 0.9 wrote has one; see `migration/claims.py`."""
 
     @classmethod
     def of(cls, task: Any, args: Any, kwargs: Any, task_id: str, backend: str) -> Record:

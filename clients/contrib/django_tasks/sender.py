@@ -34,7 +34,7 @@ from .finder import Finder, messages_with, record_in
 from .migration import outbox as earlier
 from .migration.claims import Claims
 from .records import Record, timestamp
-from .store import KEPT, NO_MESSAGE
+from .store import NO_MESSAGE
 from .table import Row
 
 
@@ -79,10 +79,11 @@ class Sender:
             self.edit(change, running=True)
         elif isinstance(change, CancelKey):
             self._cancel_key(change, partial(row.table.has, row), None, running=False)
-        elif row.subject is None:
-            earlier.send(self._site, bytes(row.body), plan.enqueued.get(change.id))
-        elif self._enqueue_row(row, change, plan.enqueued.get(change.id)):
-            return
+        else:
+            planned = plan.enqueued.get(change.id)
+            is_wanted = row.subject is not None or earlier.adopt(self._site, change, planned)
+            if is_wanted and self._enqueue_row(row, change, planned):
+                return
         row.table.delete(row.id)
 
     def _enqueue_row(self, row: Row, record: Record, planned: Record | None) -> bool:
@@ -90,7 +91,7 @@ class Sender:
 
         Most rows have one sender. It learns that when it deletes the row, and then needs no note.
         """
-        if row.attempts:
+        if row.attempts or row.subject is None:  # Release 0.9 did not count its first sender.
             sent = self._store.note(record.id) or self._message_of(record) or self._send(planned)
         else:
             is_only_sender = partial(row.table.has, row, attempts=1)
@@ -117,7 +118,7 @@ class Sender:
         message_id, kept = self._put(record, "add", Patience(), block=False, dedup_id=record.id)
         if kept.id == record.id:
             return message_id
-        return self._store.add_note(record.id, KEPT + kept.id, kept.seconds_until_due())
+        return self._store.keep_out(record.id, kept)
 
     def _put(
         self, record: Record, to_replace: IfExists, patience: Patience, **options: Any

@@ -2,8 +2,8 @@
 
 A task's message has all that it needs to run, so a lost record loses only a result.
 
-The cache also has a *note* for a task of the outbox that has had two senders, or has found its key
-taken. The first note stands:
+A task of the outbox that has had two senders gets a *note*, in a cache that evicts nothing. Notes
+are rare, so that cache is small, and takes writes on full nodes. The first note stands:
 
 | Note | Meaning |
 |---|---|
@@ -26,9 +26,11 @@ from . import ids
 from .migration.claims import Claims
 from .records import Record
 
-RESULTS = "tasks.results"
+RESULTS, NOTES = "tasks.results", "tasks.notes"
 BACKLOG_S = 7 * 86_400
 """How long a note, or the record of an unfinished task, outlasts the task's time."""
+KEPT_S = 3_600
+"""How long after its holder's time a task that was kept out is safe from eviction."""
 NO_MESSAGE, KEPT = "none", "kept:"
 
 
@@ -39,7 +41,8 @@ class Store:
         self._cache = site.result_cache(RESULTS)
         self._reader = site.client.cache(self._cache.name)  # Only a write creates the cache.
         self._earlier = EarlierResults(site.cache(RESULTS))
-        self._site = site
+        self._notes = site.cache(NOTES)
+        self._claims = Claims(site)
         self.ttl_s = ttl_s
 
     def read(self, task_id: str) -> Record | None:
@@ -107,24 +110,39 @@ class Store:
             self._cas(stored, version)
 
     def note(self, task_id: str) -> str:
-        found = self._reader.get(key(task_id, "note")) if ids.may_have_row(task_id) else None
-        return str(found.decode()) if found else ""
+        found = self._notes.get(key(task_id)) or self._reader.get(key(task_id, "note"), b"")
+        return str(found.decode())
 
     def add_note(self, task_id: str, note: str, delay_s: float) -> str:
         """Store a note unless the task has one, and return the note that stands."""
-        ttl_s = self._ttl_while_waiting_s(delay_s)
-        is_first = self._cache.add(key(task_id, "note"), note.encode(), ttl=ttl_s)
-        return note if is_first else self.note(task_id) or note
+        note, ttl_s = self.note(task_id) or note, self._ttl_while_waiting_s(delay_s)
+        try:
+            self._notes.add(key(task_id), note.encode(), ttl=ttl_s)
+        except Full:  # The tasks must go on. A late sender still finds it, and takes back its put.
+            self._cache.add(key(task_id, "note"), note.encode(), ttl=ttl_s)
+        return self.note(task_id) or note
+
+    def keep_out(self, task_id: str, holder: Record) -> str:
+        """Let the task that holds a key stand for this one, and return that as a note.
+
+        This is common. So once the holder should have run, it is evicted like a result.
+        """
+        note, delay_s = KEPT + holder.id, holder.seconds_until_due()
+        self._claims.add(task_id, note, delay_s + KEPT_S)
+        self._cache.add(key(task_id, "note"), note.encode(), ttl=self._ttl_while_waiting_s(delay_s))
+        return note
 
     def is_void(self, message_id: str, record: Record) -> bool:
         """Whether a message must not run. A retry has passed this check before."""
-        return not record.worker_ids and self.note(record.id) not in ("", message_id)
+        if record.worker_ids or not ids.may_have_row(record.id):
+            return False
+        return self._notes.get(key(record.id)) not in (None, message_id.encode())
 
     def kept_for(self, task_id: str) -> str | None:
         """Return the id of the task that stands for this one."""
         if not (ids.has_key(task_id) and ids.may_have_row(task_id)):
             return None
-        note = self.note(task_id) or Claims(self._site).read(task_id)
+        note = self.note(task_id) or self._claims.read(task_id)
         return note.removeprefix(KEPT) if note.startswith(KEPT) else None
 
     def _read_with_version(self, task_id: str) -> tuple[Record | None, int]:

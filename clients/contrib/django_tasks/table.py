@@ -3,38 +3,31 @@
 No query sends a model's signals. A receiver that enqueues a task for every save or deletion would
 otherwise never end.
 
-The ids of one subject's rows have the order of their commits:
-
-| Database | Why |
-|---|---|
-| SQLite | It has one writer at a time |
-| PostgreSQL | A trigger gives a row its id at the commit |
-| MySQL | It has no such triggers, so a transaction locks the subject before its insert |
+A row that others may contend with gets its id and time anew as its transaction commits. So ids give
+one database's rows the order of their commits, and times order those of several. A lock on the
+subject would do that too, but would make transactions wait and deadlock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from django import db  # type: ignore[import-untyped]
 from django.db.models import Q  # type: ignore[import-untyped]
 from django.db.models.functions import Now  # type: ignore[import-untyped]
 
-from . import changes, ids
+from . import changes
 from .changes import Change
+from .commits import before_commit
 from .databases import TABLE, table_name
 from .migration.outbox import earlier_rows
 
 PAGE_ROWS = 100
 TRANSACTION_MAX = timedelta(days=1)
 """A transaction that has not committed after so long counts as rolled back."""
-_LOCK_IN_MYSQL = f"""
-    INSERT INTO {TABLE}
-    (id, task_id, backend, `database`, `databases`, body, created_at, due_at, attempts, error)
-    VALUES (%s, '', '', '', '[]', '', NOW(), NOW(), 0, '') ON DUPLICATE KEY UPDATE attempts = 0
-"""
 
 
 class Row(NamedTuple):
@@ -70,14 +63,25 @@ class Table:
         self._rows = self._model.objects.using(database).filter(database=database)
 
     def insert(self, task_id: str, change: Change, databases: list[str], wait_s: float) -> None:
-        subject = changes.subject_of(change)
-        if self._connection.vendor == "mysql" and changes.is_contended(change):
-            lock_id = -1 - int(ids.digest(f"{self._backend}\0{subject}", 15), 16)
-            self._execute(_LOCK_IN_MYSQL, lock_id)
-            self._execute(f"DELETE FROM {TABLE} WHERE id = %s", lock_id)  # Its lock stays.
+        insert = partial(self._insert, task_id, change, databases, wait_s)
+        insert()
+        vendor = self._connection.vendor
+        if vendor == "postgresql" or not changes.is_contended(change):  # It has a trigger for this.
+            return
+        # Under SERIALIZABLE, MySQL's search by `task_id` would block other inserts.
+        row_id = self._ask("SELECT LAST_INSERT_ID()") if vendor == "mysql" else self.id_of(task_id)
+
+        def insert_again() -> None:
+            statement = f"DELETE FROM {self._name} WHERE id = %s AND task_id = %s"
+            if self._execute(statement, row_id, task_id):
+                insert()
+
+        before_commit(self._connection, insert_again)
+
+    def _insert(self, task_id: str, change: Change, databases: list[str], wait_s: float) -> None:
         row = self._model(
             task_id=task_id,
-            subject=subject,
+            subject=changes.subject_of(change),
             backend=self._backend,
             database=self.database,
             databases=databases,
@@ -143,12 +147,15 @@ class Table:
         if not connection.in_atomic_block:
             return False
         if connection.vendor == "postgresql":
-            with connection.cursor() as cursor:
-                cursor.execute("SHOW transaction_isolation")
-                level = cursor.fetchone()[0]
+            level = self._ask("SHOW transaction_isolation")
         else:
             level = connection.settings_dict["OPTIONS"].get("isolation_level", "read committed")
         return connection.vendor != "sqlite" and not str(level).lower().startswith("read ")
+
+    def _ask(self, query: str) -> Any:
+        with self._connection.cursor() as cursor:
+            cursor.execute(query)
+            return cursor.fetchone()[0]
 
     def _execute(self, statement: str, *values: object) -> int:
         with self._connection.cursor() as cursor:

@@ -3,7 +3,7 @@
 import pytest
 
 from support.clusters import new_cluster
-from support.django_programs import BOTH, runner
+from support.django_programs import runner
 
 pytestmark = pytest.mark.slow
 
@@ -223,7 +223,7 @@ def test_with_several_databases_all_must_commit(run):
         age(days=2)
         assert backend.send_leftovers() == 0 and not rows() and not rows("other")
     """
-    run(program, settings=BOTH)
+    run(program)
 
 
 ROUTER = """
@@ -235,8 +235,7 @@ ROUTER = """
 """
 
 
-@pytest.mark.parametrize(("listed", "check"), [("", "W002"), (BOTH, "W003")])
-def test_a_transaction_that_can_take_no_row_is_refused_and_the_named_step_helps(run, listed, check):
+def test_a_transaction_that_can_take_no_row_is_refused_and_the_named_step_helps(run):
     program = """
         migrate()
         task, keyed = note.enqueue("earlier"), note.using(key="k")
@@ -246,39 +245,116 @@ def test_a_transaction_that_can_take_no_row_is_refused_and_the_named_step_helps(
                 with outer(), atomic("other"):
                     with pytest.raises(api.InvalidTaskBackend, match="allow_migrate.*--fake"):
                         call()
+            Router.db_for_write = lambda *_, **hints: "other"
         assert sent() == ["earlier"] and not rows()
         call_command("check")
     """
-    assert f"coterie_tasks.{check}" in run(program, settings=f"{ROUTER}    {listed}")
-    program = """
+    log = run(program, settings=ROUTER)
+    assert "coterie_tasks.W002" in log and "zero --fake --database=other" in log
+    run("""
         call_command("migrate", "coterie_tasks", "zero", "--fake", "--database=other")
         migrate()
         with without_callbacks(), atomic("other"):
             note.enqueue("routed")
         assert backend.send_leftovers(everything=True) == 1 and sent() == ["earlier", "routed"]
+    """)
+
+
+def test_a_read_only_database_that_a_router_excludes_gets_no_row(run):
+    program = """
+        migrate()
+        with atomic(), atomic("other"):
+            note.enqueue("beside")
+            assert rows().count() == 1
+        assert sent() == ["beside"]
     """
-    run(program, settings=BOTH)
+    run(program, settings=ROUTER)
 
 
-def test_a_database_that_is_not_listed_is_used_only_while_it_has_a_transaction(run):
+def test_a_change_uses_no_database_that_has_only_other_tasks(run):
     run("""
         migrate()
-        with atomic("other"), pytest.raises(api.InvalidTaskBackend, match="option DATABASES"):
-            note.enqueue("alone")
-        with atomic(), rolled_back("other"):
-            note.enqueue("rolled back")
-        with atomic(), atomic("other"):
-            note.enqueue("both")
-        assert backend.send_leftovers(everything=True) == 0 and sent() == ["both"]
-        rows().delete()
-        with mock.patch.object(connections["other"], "cursor", side_effect=AssertionError):
+        with without_callbacks(), atomic("other"):
+            unrelated = note.enqueue("unrelated")
+        with mock.patch.object(connections["other"], "cursor", side_effect=OSError) as cursor:
             with atomic():
                 result, _ = note.enqueue("by id"), note.using(key="k").enqueue("by key")
+            note.using(key="outside", if_exists="replace").enqueue("outside")
+            assert sent() == ["by id", "by key", "outside"]
             assert result.reschedule(in_days(1)) and result.cancel()
             assert note.using(key="k").cancel()
             has_no_result(result)
-            call_command("coterie_worker", "--batch")
-        assert runs == ["both"]
+            assert not cursor.called
+        unrelated.refresh()
+        assert unrelated.cancel() and not rows("other") and sent() == ["outside"]
+        with atomic("other"):
+            note.using(key="own").cancel()
+        with mock.patch.object(connections["other"], "cursor", side_effect=OSError):
+            with atomic():
+                result = note.enqueue("without a key")
+            assert result.reschedule(in_days(1)) and result.cancel()
+    """)
+
+
+def test_a_test_without_databases_can_use_keys(run):
+    run("""
+        import unittest
+        migrate()
+
+        class Shop(test.SimpleTestCase):
+            def test_it(self):
+                assert note.using(key="a").enqueue("moved").reschedule(in_days(1))
+                assert note.using(key="a").cancel()
+                note.using(key="a").enqueue("kept")
+
+        assert unittest.main(exit=False).result.wasSuccessful() and sent() == ["kept"]
+    """)
+
+
+def test_the_last_commit_wins_across_databases(run):
+    """Each of two overlapping transactions may lose its sender."""
+    run("""
+        import itertools
+        migrate()
+        keyed = note.using(key="k", if_exists="replace")
+        senders = without_callbacks, contextlib.nullcontext
+
+        def commit_first():
+            with first_sender(), atomic(first):
+                keyed.enqueue("first")
+
+        for first, last in [("other", "default"), ("default", "other")]:
+            for first_sender, last_sender in itertools.product(senders, senders):
+                with atomic(last):
+                    with last_sender():
+                        keyed.enqueue("last")
+                    elsewhere(commit_first).result()
+                    time.sleep(0.002)  # SQLite's clock counts milliseconds.
+                backend.send_leftovers(everything=True)
+                assert sent() == ["last"], (first, first_sender, last_sender)
+                queue.purge()
+    """)
+
+
+def test_a_call_overtakes_no_unsent_change_in_another_database(run):
+    run("""
+        migrate()
+        keyed, result = note.using(key="k", if_exists="replace"), note.enqueue("moved")
+        with without_callbacks(), atomic("other"):
+            keyed.enqueue("older"), result.reschedule(in_days(1))
+        keyed.enqueue("newer"), result.reschedule(in_days(2))
+        backend.send_leftovers(everything=True)
+        assert sent() == ["newer"] and waiting() == {"moved": 2}
+    """)
+
+
+def test_an_outage_refuses_no_key_in_another_database(run):
+    run("""
+        migrate()
+        with mock.patch.object(coterie.Cache, "set", side_effect=coterie.Unavailable("down")):
+            with atomic("other"):
+                note.using(key="k").enqueue("late")
+        assert backend.send_leftovers(everything=True) == 1 and sent() == ["late"]
     """)
 
 
@@ -294,7 +370,7 @@ def test_an_ignored_database_and_a_replica_get_no_row(run):
         with rolled_back("replica"), atomic():
             note.enqueue("with default")
         assert sent() == ["at once", "with default"] and not rows()
-        assert {one.id for one in backend.check()} <= {"coterie_tasks.W004"}
+        assert {one.id for one in backend.check()} <= {"coterie_tasks.W003"}
     """
     run(program, settings=settings)
 
@@ -626,6 +702,47 @@ def test_a_late_senders_message_does_not_run_before_it_is_taken_back(run):
         assert runs == ["once"] and queue.stats()["put"] == 2
     """
     run(program, result_ttl_s=0)
+
+
+def test_a_task_that_was_kept_out_outlasts_the_eviction_of_results(run):
+    run("""
+        migrate()
+        keyed = note.using(key="k", run_after=in_days(1))
+        first = keyed.enqueue("first")
+        with atomic():
+            second = keyed.enqueue("second")
+        backend.results.clear()
+        assert note.get_result(second.id).id == first.id and second.cancel() and not waiting()
+    """)
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["results evicted", "notes refused"])
+def test_a_paused_senders_task_stays_cancelled_or_replaced(run, is_full):
+    run(f"""
+        migrate()
+        put, add = coterie.Queue.put, coterie.Cache.add
+        keyed = note.using(key="k", if_exists="replace")
+
+        def add_if_room(cache, *args, **options):
+            if {is_full} and not cache.name.endswith(".recent"):
+                raise coterie.Full("no room")
+            return add(cache, *args, **options)
+
+        def pause_then_put(*args, **options):
+            with mock.patch.object(coterie.Queue, "put", put):
+                assert change()
+                call_command("coterie_worker", "--batch")
+                if not {is_full}:
+                    backend.results.clear()
+            return put(*args, **options)
+
+        coterie.Cache.add = add_if_room
+        for change in (lambda: result.cancel(), lambda: keyed.enqueue("new")):
+            with mock.patch.object(coterie.Queue, "put", pause_then_put), atomic():
+                result = keyed.enqueue("old")
+            call_command("coterie_worker", "--batch")
+        assert runs == ["new"] and not rows()
+    """)
 
 
 @pytest.mark.parametrize("change", ["result.cancel()", "keyed.enqueue('new')"])

@@ -122,6 +122,22 @@ def test_the_rows_of_both_releases_share_a_table(run):
     run(goes_on, is_old=True)
 
 
+def test_the_latest_releases_rows_are_sent_from_any_database_and_replace_no_newer_task(run):
+    leaves_rows = """
+        migrate()
+        keyed = note.using(key="k", if_exists="replace")
+        with without_callbacks(), atomic("other"):
+            note.enqueue("plain"), keyed.enqueue("older")
+        keyed.enqueue("newer")
+    """
+    run(leaves_rows, is_old=True)
+    run("""
+        migrate()
+        call_command("coterie_worker", "--batch")
+        assert runs == ["newer", "plain"] and not rows("other")
+    """)
+
+
 @pytest.mark.parametrize("has_run", [False, True])
 def test_a_row_that_both_releases_send_runs_once(run, has_run):
     keeps_its_row = f"""

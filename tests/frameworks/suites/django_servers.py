@@ -43,27 +43,37 @@ def run(node, tmp_path):
 @pytest.mark.parametrize("if_exists", ["keep", "replace"])
 def test_overlapping_transactions_count_in_the_order_of_their_commits(run, if_exists, second):
     run(f"""
-        from concurrent.futures import wait
         migrate()
         keyed = note.using(key="k", if_exists={if_exists!r})
 
-        def overlap():
+        def overtake():
             with atomic():
                 {second}
 
-        with without_callbacks():
-            with atomic():
-                keyed.enqueue("first")
-                other = elsewhere(overlap)
-                has_overtaken = bool(wait([other], 2 if {IS_MYSQL} else 30).done)
-            other.result()
-        assert has_overtaken != {IS_MYSQL}
+        with without_callbacks(), atomic():
+            keyed.enqueue("first")
+            elsewhere(overtake).result(30)
         backend.send_leftovers(everything=True)
-        if "cancel" in {second!r}:
-            assert sent() == ["first"] * has_overtaken
-        else:
-            first_wins = has_overtaken == ({if_exists!r} == "replace")
-            assert sent() == ["first" if first_wins else "second"] and not rows()
+        is_kept_out = {if_exists!r} == "keep" and "enqueue" in {second!r}
+        assert sent() == ["second" if is_kept_out else "first"] and not rows()
+    """)
+
+
+def test_transactions_with_the_same_keys_neither_wait_nor_deadlock(run):
+    run("""
+        migrate()
+        together = threading.Barrier(4, timeout=20)
+
+        def request(keys, block):
+            with block():
+                for key in keys:
+                    note.using(key=key).enqueue(key)
+                    together.wait()
+
+        cases = [("ab", rolled_back), ("ab", atomic), ("ba", atomic), ("ba", atomic)]
+        for one in [elsewhere(lambda case=case: request(*case)) for case in cases]:
+            one.result()
+        assert sorted(sent()) == ["a", "b"] and not rows()
     """)
 
 
@@ -171,7 +181,7 @@ def test_with_tenants_every_schema_uses_the_shared_table(run, own):
 def test_with_tenants_and_no_shared_table_an_enqueue_raises(run):
     program = """
         migrate_schemas()
-        assert [one.id for one in backend.check()] == ["coterie_tasks.W003"]
+        assert [one.id for one in backend.check()] == ["coterie_tasks.W002"]
         connection.set_schema("shop")
         with atomic(), pytest.raises(api.InvalidTaskBackend, match="SHARED_APPS"):
             note.enqueue("lost")

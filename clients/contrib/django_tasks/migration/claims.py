@@ -30,8 +30,8 @@ class Claims:
     def read(self, task_id: str) -> str:
         return str(self._site.cache("tasks.starts").get(key(task_id), b"").decode())
 
-    def add(self, task_id: str, value: str, wait_s: float = 0) -> None:
-        ttl_s = min(wait_s + TTL_S, TTL_MAX_S)
+    def add(self, task_id: str, value: str, ttl_s: float = TTL_S) -> None:
+        ttl_s = min(ttl_s, TTL_MAX_S)
         with contextlib.suppress(Full):  # A full cache must not stop the tasks.
             self._site.cache("tasks.starts").add(key(task_id), value.encode(), ttl=ttl_s)
 

@@ -1,21 +1,19 @@
-"""Sends the rows that release 0.9 wrote, by its rules, because its processes may send them too.
+"""Converts the rows that release 0.9 wrote, which its own processes may send too.
 
 Such a row enqueues a task. It has no subject, and names no namespace.
 """
 
 from __future__ import annotations
 
-import json
 import secrets
 from typing import Any
 
 from django.db.models import Q  # type: ignore[import-untyped]
 
 from ..._shared.site import Site
-from ..._shared.workers.jobs import DELAY_MAX_S
 from .. import ids
 from ..records import Record, timestamp
-from .claims import CANCELLED, Claims
+from .claims import CANCELLED, TTL_S, Claims
 
 
 def earlier_rows(backend: str, subject: str = "") -> Any:
@@ -24,38 +22,21 @@ def earlier_rows(backend: str, subject: str = "") -> Any:
     return rows & Q(task_id__endswith=subject) if subject else rows
 
 
-def send(site: Site, body: bytes, planned: Record | None) -> None:
-    """Send a row's task as `planned`, which is None if a later row cancels it."""
-    claims, record = Claims(site), planned or Record.decode(body)
-    wait_s = min(record.seconds_until_due(), DELAY_MAX_S)
-    queue, key = site.queue(record.queue_name), ids.message_key(record.id)
-    if claims.read(record.id):
-        return
+def adopt(site: Site, record: Record, planned: Record | None) -> bool:
+    """Let the task's claim decide among the messages of both releases. See `Sender.send_row`.
+
+    Return False if the row needs no message: the task has a claim, or 0.9 has replaced it.
+    """
+    claims = Claims(site)
+    if claims.read(record.id).removeprefix(CANCELLED):
+        return False
     if planned is None:
-        claims.add(record.id, CANCELLED, wait_s)
-        if record.replaces:
-            queue.cancel(key=key)
-        return
-    holder = queue.find(key=key)
+        claims.add(record.id, CANCELLED, record.seconds_until_due() + TTL_S)
+    else:
+        planned.send_id = secrets.token_hex(6)
+    holder = site.queue(record.queue_name).find(key=ids.message_key(record.id))
     other = Record.decode_if_task(holder.body) if holder else None
-    if holder and other and claims.is_void(holder.body):
-        queue.cancel([holder.id])
-    elif other and (other.id == record.id or _is_outdated(record, other)):
-        return
-    elif other and not record.replaces:
-        claims.add(record.id, f"kept:{other.id}", other.seconds_until_due())
-        return
-    values = json.loads(body) | {"send_id": secrets.token_hex(6), "run_after": record.run_after}
-    text = json.dumps(values, ensure_ascii=False, separators=(",", ":"))
-    queue.put_nowait(
-        text.encode(errors="surrogatepass"),
-        delay=wait_s,
-        priority=record.priority,
-        dedup_id=record.id,
-        group=record.group or None,
-        key=key,
-        if_exists="replace" if record.replaces else "keep",
-    )
+    return not (other and _is_outdated(record, other))
 
 
 def _is_outdated(record: Record, waiting: Record) -> bool:

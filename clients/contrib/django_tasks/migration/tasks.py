@@ -15,8 +15,6 @@ from ..records import Record, timestamp
 
 DAY_S = 86_400
 LONGEST_DELAY_S = 366 * DAY_S
-MOVED_S = 10.0
-"""A delay began when its put arrived. A larger difference from `run_after` is a reschedule."""
 
 
 def is_earlier(body: bytes) -> bool:
@@ -45,9 +43,9 @@ def given_due_at(record: Record, message: PeekedMessage) -> float | None:
     if message.given_due_at is not None:
         is_capped = _is_far(record) and _is_longest_delay(message.given_due_at, message)
         return None if is_capped else message.given_due_at
-    due_at = message.due_at or time.time()
-    is_moved = abs(due_at - time.time() - record.seconds_until_due()) > MOVED_S
-    return due_at if is_moved and not _is_far(record) else None
+    if _is_far(record):
+        return None
+    return message.due_at or (time.time() if record.seconds_until_due() else None)
 
 
 def _is_far(record: Record) -> bool:
@@ -58,4 +56,4 @@ def _is_far(record: Record) -> bool:
 
 
 def _is_longest_delay(due_at: float, message: Message | PeekedMessage) -> bool:
-    return abs(due_at - message.enqueued_at - LONGEST_DELAY_S) < MOVED_S
+    return round(due_at - message.enqueued_at, 3) == LONGEST_DELAY_S

@@ -15,7 +15,8 @@ CREATE = (
     CREATE OR REPLACE FUNCTION coterie_tasks_renumber() RETURNS trigger
     LANGUAGE plpgsql SET enable_seqscan = off AS $$
     BEGIN
-        EXECUTE 'UPDATE ' || TG_RELID::regclass || ' SET id = DEFAULT WHERE ctid = $1'
+        EXECUTE 'UPDATE ' || TG_RELID::regclass
+            || ' SET id = DEFAULT, created_at = clock_timestamp() WHERE ctid = $1'
         USING NEW.ctid;
         RETURN NULL;
     END $$

@@ -180,8 +180,8 @@ def test_a_tasks_child_process_can_be_terminated(site_on, cluster):
         ({"URL": "redis://cache"}, "begins with redis://"),
         ({"RETRYS": 1}, "unknown option 'RETRYS'"),
         ({"TIME_LIMIT": "5"}, "TIME_LIMIT must be"),
-        ({"DATABASES": "default"}, "DATABASES must be a list"),
-        ({"DATABASES": ["absent"]}, "DATABASES names 'absent'"),
+        ({"IGNORED_DATABASES": "default"}, "DATABASES must be a list"),
+        ({"IGNORED_DATABASES": ["absent"]}, "DATABASES names 'absent'"),
     ],
 )
 def test_a_bad_option_is_named(framework, options, text):
