@@ -579,7 +579,7 @@ def test_a_task_needs_one_put_and_two_writes(project):
 def test_each_run_of_a_periodic_task_has_its_own_result(project):
     entry = {"task": "jobs.tick", "args": ["tick"], "every": 0.2, "queue_name": "periodic"}
     project.run("", SCHEDULES={"often": entry})
-    with project.worker():
+    with project.worker("--threads=1"):  # With more, a later run can overtake the first.
         until(lambda: project.read("runs").count("\n") > 3, "four runs")
     program = """
         results = [tick.get_result(line.split()[1]) for line in list(open("runs"))[:3]]
