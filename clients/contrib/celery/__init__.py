@@ -1,10 +1,12 @@
 # mypy: disable-error-code="import-untyped"
 """Celery on coterie. Importing this package registers `coterie://` broker and backend URLs."""
 
+import functools
 import logging
 from typing import Any
 
 from celery.app import utils
+from celery.app.amqp import AMQP
 from celery.app.backends import BACKEND_ALIASES
 from celery.signals import worker_init, worker_process_init
 from kombu.transport import TRANSPORT_ALIASES
@@ -14,6 +16,16 @@ from ...errors import Full
 
 TRANSPORT_ALIASES["coterie"] = f"{__name__}.transport:Transport"
 BACKEND_ALIASES["coterie"] = f"{__name__}.backend:Backend"
+
+
+def _task_sender(amqp: Any, plain: Any = AMQP.send_task_message) -> Any:
+    from . import sending
+
+    return functools.partial(sending.send, amqp.app, plain.func(amqp))
+
+
+AMQP.send_task_message = functools.cached_property(_task_sender)
+AMQP.send_task_message.__set_name__(AMQP, "send_task_message")
 
 
 def _enable_worker_sync() -> None:

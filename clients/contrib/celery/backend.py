@@ -8,7 +8,6 @@ A topic announces finished tasks, which ends the wait sooner. A group's `get()` 
 
 from __future__ import annotations
 
-import copy
 import math
 import time
 from collections.abc import Iterable, Iterator
@@ -35,6 +34,7 @@ from .results import parents
 from .results.caches import READY, SUCCEEDED, UNFINISHED, Caches
 from .results.chords import Chord
 from .results.store import CHUNK_BYTES, Store
+from .results.unrun import with_whole_chain
 from .retries import Retries, WorkerStopping, install_late
 
 POLL_S = 0.05
@@ -53,16 +53,6 @@ def _check_size(result: bytes) -> None:
         check_size(len(result), "result")
     except TooLarge as error:
         raise EncodeError(str(error)) from error  # Celery records this one as the task's failure
-
-
-def _nested_steps(steps: Iterable[Any]) -> Iterator[Any]:
-    """Yield the members of these groups and chains, and the bodies of these chords."""
-    for step in steps:
-        if step.get("subtask_type"):
-            body = step["kwargs"].get("body")
-            members = [body] if body else step["kwargs"].get("tasks", ())
-            yield from members
-            yield from _nested_steps(members)
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -113,6 +103,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if state == states.SUCCESS:
             return SUCCEEDED
         return READY if state in states.READY_STATES else UNFINISHED
+
+    def _is_revoked(self, value: bytes) -> bool:
+        return bool(self.decode(value).get("status") == states.REVOKED)
 
     @cached_property
     def deferred_results(self) -> Deferred:
@@ -305,7 +298,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             self._retries.call(self._store_through_set, task_id, value, state)
         else:
             key = self.get_key_for_task(task_id)
-            self._caches.advance_state(key, ensure_bytes(value), self._expires_for(state))
+            # Celery stores RETRY after its send. By then a cancelled job may have been ended.
+            stays = self._is_revoked if state == states.RETRY else None
+            self._caches.advance_state(key, ensure_bytes(value), self._expires_for(state), stays)
         if state in states.READY_STATES:
             self._cluster.announcements.announce(self._topic(task_id), task_name)
 
@@ -317,11 +312,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
             raise exc
         request = options.get("request")
-        if isinstance(exc, TooLarge) and (chain := getattr(request, "chain", None)):
-            # The result fits no message. Celery fails the chain's later steps, but not the tasks
-            # within a group, for which `get()` would wait for ever.
-            options["request"] = copy.copy(request)
-            options["request"].chain = [*chain, *_nested_steps(chain)]
+        if isinstance(exc, TooLarge) and getattr(request, "chain", None):
+            options["request"] = with_whole_chain(request)  # The result fits no message.
         return super().mark_as_failure(task_id, exc, *args, **options)
 
     def store_group(self, group_id: str, group: Any, ttl: float | None) -> None:

@@ -21,8 +21,8 @@ from .clock import Stopwatch
 from .outbox import Outbox
 
 MAX_DELIVERIES = 20
-"""Only a requeue or an expired lease uses one up. Retries are new messages, an ETA is a delay, and
-a worker that stops releases its tasks uncounted."""
+"""Only a requeue or an expired lease uses one up. Celery counts its retries itself, an ETA is a
+delay, and a worker that stops releases its tasks uncounted."""
 RELEASED_MAX_DELIVERIES = 1_000_000
 """A stored value that stands for no limit. A queue that has it counts as not configured."""
 DIGEST_CHARACTERS = 64

@@ -23,7 +23,7 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from .._shared.workers.jobs import describe
 from .broker.arguments import UNLIMITED_DELIVERIES
-from .broker.delivery import release_soon
+from .broker.delivery import settle_soon
 from .cluster import Cluster, stored_name
 from .retries import WorkerStopping, is_outage
 
@@ -122,4 +122,4 @@ def _join(pieces: Queue, count: int) -> bytes:
         return b"".join(held[number].raw for number in sorted(held))
     finally:
         for piece in held.values():
-            release_soon(piece)
+            settle_soon(piece)

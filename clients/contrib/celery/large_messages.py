@@ -23,8 +23,10 @@ from kombu.utils import json
 
 from ....bus.timers import monotonic
 from ....protocols.queue.bounds import BODY_BYTES_MAX
+from ....protocols.queue.messages import Peek
 from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge
-from ...queues.queue import PEEK_MAX, Queue
+from ...queues.queue import PEEK_MAX, AsyncQueue, Queue
+from ...runtime.sync_api import blocking
 from .._shared.large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
 from .cluster import Cluster, stored_name
 
@@ -37,6 +39,9 @@ SHOWN_HEADERS = ("task", "id", "eta", "argsrepr", "kwargsrepr")
 SHOWN_CHARACTERS = 1_024
 SWEEP_LEASES = 3
 """A sender, and the workers of a queue together, sweep about once in so many leases."""
+
+
+_peeked = blocking(AsyncQueue._peeked)
 
 
 class PartsMissing(Exception):
@@ -153,7 +158,9 @@ class LargeMessages:
                 queues.setdefault(queue, []).append(_Entry(key, message))
         for queue, entries in queues.items():
             with contextlib.suppress(PermissionDenied):  # It is for other workers.
-                if keys := _keys_without_message(self._client.queue(queue), entries):
+                keys = _keys_without_message(stored := self._client.queue(queue), entries)
+                # A worker needs a cancelled task's value to end its chord, and then frees it.
+                if keys and not _peeked(stored, Peek(queue, cancelled=True)):
                     self._values.delete_many(keys)
         self._values.sweep()
 

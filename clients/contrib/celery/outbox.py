@@ -218,4 +218,4 @@ class Outbox:
             logger.error(text, len(failed), lane.queue.name, error, list(filter(None, failed)))
         elif (now := monotonic()) >= self._warn_at:
             self._warn_at = now + WARN_EVERY_S
-            logger.warning("Dropping events and control replies: %s", error)
+            logger.warning("Dropping events, control replies and failed tasks: %s", error)

@@ -16,6 +16,7 @@ import itertools
 import logging
 import mmap
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -31,6 +32,8 @@ from kombu.utils.functional import retry_over_time
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, Full
+from ...queues.message import describe
+from . import attempts
 from .declarations import being_declared
 
 logger = logging.getLogger("coterie.celery")
@@ -245,17 +248,26 @@ def _on_worker_shutdown(**_: object) -> None:
     _stopping, _signalled = None, False
 
 
-def _requeue_unsent_retries(retry: Any) -> Any:
-    """`Task.retry` turns any error of sending into a rejection that drops the task."""
+def _wrap_retry(retry: Any) -> Any:
+    """Tell the transport of a retry. `Task.retry` also turns any error of sending into a rejection
+    that drops the task."""
 
     @functools.wraps(retry)
-    def requeuing(*args: Any, **options: Any) -> Any:
+    def requeuing(task: Any, *args: Any, **options: Any) -> Any:
+        error = (args[2] if len(args) > 2 else options.get("exc")) or sys.exception()
+        failure = describe(error) if isinstance(error, BaseException) else ""
+        request = task.request
+        attempt = attempts.Attempt(request.id, failure, request.get("properties") or {})
         try:
-            return retry(*args, **options)
+            with attempts.ending(attempt):
+                return retry(task, *args, **options)
         except Reject as rejected:
             if isinstance(rejected.reason, WorkerStopping):
                 raise rejected.reason from None
             raise
+        finally:
+            if attempt.is_retried and attempts.LEASE in attempt.properties:
+                del request.properties[attempts.LEASE]  # A second retry is another job.
 
     requeuing.requeues = True  # type: ignore[attr-defined]
     return requeuing
@@ -265,7 +277,7 @@ def _install_in_process(app: Any, flag: mmap.mmap) -> None:
     global _stopping
     _stopping = flag
     if not hasattr(Task.retry, "requeues"):
-        Task.retry = _requeue_unsent_retries(Task.retry)
+        Task.retry = _wrap_retry(Task.retry)
     _retry_sends(app)
 
 

@@ -12,25 +12,36 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from datetime import datetime
 from importlib.metadata import version
 from typing import Any
 from urllib.parse import unquote
 
 from kombu.transport import base, virtual
 from kombu.utils import json
+from msgspec.structs import replace
 
 from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....bus.unpatched import os_rlock
-from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
-from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, Full, PermissionDenied
+from ....protocols.queue.bounds import DELAY_MAX_US
+from ....protocols.queue.messages import ACK, NACK, REJECTED, Row
+from ...errors import (
+    TRANSIENT_ERRORS,
+    CoterieError,
+    Empty,
+    Full,
+    Indeterminate,
+    PermissionDenied,
+    StaleLease,
+)
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
+from ...queues.sharing import BackgroundSettlement
 from ...runtime import forks
-from .._shared.workers.jobs import DELAY_MAX_S
-from . import large_messages
+from .._shared.workers.job_options import GROUP_OPTION, KEY_OPTION
+from . import attempts, large_messages
+from .broker import due_times, late_failures, writes
 from .broker.arguments import QueueArguments
 from .broker.bare_names import is_made_up
 from .broker.beat_runs import dedup_id
@@ -38,7 +49,7 @@ from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .broker.retry_guard import RetryGuard
-from .broker.task_keys import key_for
+from .broker.start_marks import StartMarks
 from .broker.unacked import Held, Unacked
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -57,19 +68,6 @@ TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
 
 
-def _delay(headers: dict[str, Any]) -> float:
-    """Return the seconds until a task's ETA. The worker waits out whatever this leaves."""
-    try:
-        eta = datetime.fromisoformat(headers["eta"])
-    except (KeyError, TypeError, ValueError):
-        return 0.0
-    return min(max(0.0, eta.timestamp() - time.time()), DELAY_MAX_S) if eta.tzinfo else 0.0
-
-
-def _key_of(message: Any, arguments: dict[str, Any]) -> str:
-    return key_for(message["headers"].get("id")) if arguments["delay"] else ""
-
-
 def _is_transient(message: Any) -> bool:
     """Whether this is an event, a control command or a reply, which AMQP need not store."""
     return message["properties"].get("delivery_mode") == 1 and "task" not in message["headers"]
@@ -80,10 +78,15 @@ def _is_expendable(message: Any) -> bool:
     return _is_transient(message) and set(message["headers"]) in ({"hostname"}, {"ticket", "clock"})
 
 
+class Delivered(virtual.Message):
+    held: Held
+
+
 class Channel(virtual.Channel):
     """Keeps kombu's message format and routing, and replaces its emulated acks with leases."""
 
     max_priority = PRIORITY_MAX
+    Message = Delivered
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -112,6 +115,10 @@ class Channel(virtual.Channel):
         self._adoptions: dict[str, Adoption] = {}
         self._mover = Mover(self._cluster.lease)
         self._used_outbox = False
+
+    @functools.cached_property
+    def start_marks(self) -> StartMarks:
+        return StartMarks(self._cluster)
 
     def exchange_declare(
         self,
@@ -310,7 +317,25 @@ class Channel(virtual.Channel):
                 queues = self._heartbeats.publish(exchange, route, json.dumps(message).encode())
             else:
                 queues = route()
-            put_in_all(queues, put, self._defer, message)
+            if headers.get(KEY_OPTION) is None:
+                put_in_all(queues, put, self._defer, message)
+            else:
+                self._put_with_key(queues, message)
+
+    def _put_with_key(self, queues: list[str], message: Any) -> None:
+        """Raises `Duplicate` if a task with the key waits in each of the queues."""
+        duplicates = []
+
+        def put(queue: str, message: Any) -> None:
+            self._flushed(queue)
+            try:
+                self._put(queue, message)
+            except writes.Duplicate as duplicate:
+                duplicates.append(duplicate)
+
+        put_in_all(queues, put, self._defer, message)
+        if duplicates and len(duplicates) == len(queues):
+            raise duplicates[0]
 
     def _undeclared(self, exchange: str, routing_key: str) -> Iterator[str]:
         """Yield the queues that would get the message, had their declarations been stored."""
@@ -335,7 +360,7 @@ class Channel(virtual.Channel):
         return name
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
-        self._store(queue, message, self._put_arguments(queue, message))
+        self._store(queue, message, self._row_of(queue, message))
 
     def _defer(self, queue: str, message: Any, refusal: Full) -> None:
         Deferred(self._cluster, TASKS).add(queue, json.dumps(message).encode(), refusal)
@@ -343,51 +368,61 @@ class Channel(virtual.Channel):
     def put_deferred(self, queue: str, body: bytes) -> None:
         self._put(queue, json.loads(body))
 
-    def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
-        key = _key_of(message, arguments)
-        if not large_messages.is_large(arguments["body"]):
-            self._with_limit(queue)._put_row(make_row(**arguments), key=key)
-            return
-        stored = self._flushed(queue)
-
-        def put(stub: bytes) -> str:
-            return stored._put_row(make_row(stub, **arguments), key=key)
-
-        self._large.send(stored.name, arguments.pop("body"), message["headers"], put)
+    def _store(self, queue: str, message: Any, row: Row) -> None:
+        headers, properties = message["headers"], message["properties"]
+        is_large = large_messages.is_large(row.body)
+        stored = self._flushed(queue) if is_large else self._with_limit(queue)
+        name = writes.name_of(headers, row)
+        write = functools.partial(writes.put, stored, headers=headers, name=name)
+        if attempt := attempts.ending_for(properties.get("correlation_id")):
+            place = attempts.place_of(stored.name, headers, properties)
+            if not row.ttl_us and (lease := attempt.lease_at(place)):
+                write = functools.partial(
+                    writes.retry, stored, lease=lease, failure=attempt.failure
+                )
+            elif attempt.failure:
+                row = late_failures.retried_row(row, attempt.failure)
+        if is_large:
+            self._large.send(
+                stored.name, row.body, headers, lambda stub: write(replace(row, body=stub))
+            )
+        else:
+            write(row)
 
     def _put_later(self, queue: str, message: Any) -> None:
-        arguments = self._put_arguments(queue, message)
-        if large_messages.is_large(arguments["body"]):  # It would exceed the outbox's bound.
-            self._store(queue, message, arguments)
+        row, headers = self._row_of(queue, message), message["headers"]
+        if large_messages.is_large(row.body):  # It would exceed the outbox's bound.
+            self._store(queue, message, row)
             return
-        row, headers = make_row(**arguments), message["headers"]
         task_id = headers.get("id") if "task" in headers else None
         self._used_outbox = True
         expendable = _is_expendable(message)
         gathers = expendable and "hostname" in headers
-        outgoing = Outgoing(row, task_id, expendable, gathers, _key_of(message, arguments))
+        outgoing = Outgoing(row, task_id, expendable, gathers, writes.name_of(headers, row))
         self._cluster.outbox.add(self._with_limit(queue), outgoing)
 
-    def _put_arguments(self, queue: str, message: Any) -> dict[str, Any]:
+    def _row_of(self, queue: str, message: Any) -> Row:
+        """Its body may be too large for a queue."""
         headers, limits = message["headers"], []
         declared = self._topology.queue(queue)
-        delay = _delay(headers) if "task" in headers else 0.0
-        if (ttl := declared.get("ttl")) is not None:
-            limits.append(min(delay + ttl, DELAY_MAX_S))
-        expiration = message["properties"].get("expiration")
-        # An expired task must reach a worker, which records it as revoked.
-        if expiration is not None and not ("task" in headers and headers.get("expires")):
-            limits.append(float(expiration) / 1000)
         priority = min(
             self._get_message_priority(message), declared.get("max_priority", PRIORITY_MAX)
         )
-        return {
-            "body": json.dumps(message).encode(),
-            "delay": delay,
-            "ttl": max(0.001, min(limits)) if limits else None,
-            "priority": self._options.stored_priority(priority),
-            "dedup_id": dedup_id(message["properties"]),
-        }
+        row = make_row(
+            b"",
+            priority=self._options.stored_priority(priority),
+            dedup_id=dedup_id(message["properties"]),
+            group=headers.get(GROUP_OPTION),
+        )
+        delay_us = due_times.delay_us(headers, row.wall_us)
+        if (ttl := declared.get("ttl")) is not None:
+            limits.append(delay_us + ttl * 1e6)
+        expiration = message["properties"].get("expiration")
+        # An expired task must reach a worker, which records it as revoked.
+        if expiration is not None and not ("task" in headers and headers.get("expires")):
+            limits.append(float(expiration) * 1e3)
+        ttl_us = round(max(1_000, min(*limits, DELAY_MAX_US))) if limits else 0
+        return replace(row, body=json.dumps(message).encode(), delay_us=delay_us, ttl_us=ttl_us)
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
@@ -486,17 +521,26 @@ class Channel(virtual.Channel):
         return None
 
     def _accept(self, leased: Message, no_ack: bool, is_reply: bool = False) -> Any:
-        """Return the kombu message, or dead-letter a body that is none."""
-        tag = next(self._delivery_tags)
+        """Return the kombu message. Settle a body that is none, or that only brings a failure."""
+        tag, delivery = next(self._delivery_tags), leased._lease.delivery
+        notes = dict(delivery.headers)
         try:
             payload = json.loads(leased.body)
             if key := large_messages.key_of(payload):
                 payload = json.loads(self._large.read(key))
-            payload["properties"]["delivery_tag"] = tag
-            payload["properties"]["delivery_info"]["redelivered"] = leased.deliveries > 1
-            sender = payload["properties"].pop("clock_origin", None)
+            headers, properties = payload.get("headers") or {}, payload["properties"]
+            if late_failures.FAILED in notes:
+                late_failures.restore(properties)
+            properties["delivery_tag"] = tag
+            properties["delivery_info"]["redelivered"] = leased.deliveries > 1
+            is_moved = due_times.is_moved(headers, delivery.given_due_us / 1e6)
+            sender = properties.pop("clock_origin", None)
             if sender and (own := self._cluster.stopwatch.origin()):
-                convert_deadlines(payload["headers"], Origin(*sender), own)
+                convert_deadlines(headers, Origin(*sender), own)
+            if is_moved:
+                due_times.end_wait(headers, leased.due_at)
+            if delivery.is_redriven and "retries" in headers:
+                headers["retries"] = 0
             message = self.Message(payload, channel=self)
         except BaseException as error:
             self._count_unacked()
@@ -505,14 +549,32 @@ class Channel(virtual.Channel):
                 raise
             self._refuse(leased, error)
             return None
+        if notes and not delivery.is_redriven and self._settle_as_noted(leased, notes, headers):
+            self._count_unacked()
+            return None
+        held = message.held = Held(leased, key)
         if no_ack and is_reply and not key:
             self._replies.append(leased)
         elif no_ack:
-            self._ack(Held(leased, key))
+            self._ack(held)
         else:
-            self._unacked.add(tag, Held(leased, key))
+            self._unacked.add(tag, held)
             self._count_unacked()
         return message
+
+    def _settle_as_noted(self, leased: Message, notes: dict[str, str], headers: Any) -> bool:
+        """Apply the failure of an earlier run (late_failures.py), if the message has one."""
+        if failure := notes.get(late_failures.FAILED):
+            self._settlements.add(leased, REJECTED, failure)
+        elif failure := notes.get(late_failures.RETRIED):
+            delay_s = due_times.delay_us(headers, time.time_ns() // 1_000) / 1e6
+            try:
+                leased._retry_with(leased.raw, delay_s, failure, headers={})
+            except (Indeterminate, StaleLease):
+                pass  # The client goes on with it, or another worker has it.
+            except CoterieError:
+                return False  # Celery waits for the ETA itself.
+        return bool(failure)
 
     def _refuse(self, leased: Message, error: Exception) -> None:
         if isinstance(error, TRANSIENT_ERRORS):
@@ -528,14 +590,42 @@ class Channel(virtual.Channel):
         self._settlements.add(leased, REJECTED, reason)
         self._settlements.wait()
 
-    def _ack(self, held: Held, now: bool = False) -> None:
-        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN, sends=not now)
+    def _ack(self, held: Held, now: bool = False) -> BackgroundSettlement:
+        """A task that has failed for good becomes a dead letter instead."""
+        verb, failure = REJECTED if held.failure else ACK, held.failure
+        is_retried = held.attempt is not None and held.attempt.is_retried  # That ends its lease.
+        add = self._settlements.add
+        request = add(held.message, verb, failure, sends=not now, warns=not is_retried)
         if now:
             self._settlements.flush(self._cluster.client._thread, request)
-        if held.large_key:
+        if held.large_key and not failure:
             self._settlements.wait()
             if request.is_done and request.result is None:  # or else it may be redelivered
                 self._large.free(held.large_key)
+        return request
+
+    def keep(self, tag: int) -> bool:
+        """Keep a task's lease through Celery's early ack, until `settle_kept`. It even outlasts
+        this channel. Return False if the task has gone back to its queue."""
+        if held := self._unacked.take(tag):
+            self.start_marks.add(held.message)
+            self._count_unacked()
+        return held is not None
+
+    def settle_kept(self, held: Held) -> None:
+        self.start_marks.delete_after(held.message, self._ack(held))
+
+    def report_failure(self, held: Held) -> None:
+        """Make a dead letter of a task that has failed after its ack."""
+        row = late_failures.failed_row(held.message.raw, held.failure)
+        queue = self._cluster.client.queue(held.message._lease.queue.name)
+        self._used_outbox = True
+        self._cluster.outbox.add(queue, Outgoing(row, None, is_expendable=True))
+
+    def release(self, tag: int) -> None:
+        if held := self._unacked.take(tag):
+            self._settlements.release([held.message])
+            self._count_unacked()
 
     def start_task(self, tag: int) -> bool:
         """Return False if the task has gone back to its queue, and must not run.
@@ -590,11 +680,11 @@ class Channel(virtual.Channel):
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if held := self._unacked.take(delivery_tag):
-            leased = held.message
             if requeue:
-                self._settlements.add(leased, NACK)
+                self._settlements.add(held.message, NACK, held.failure)
             else:
-                self._settlements.add(leased, REJECTED, "rejected by the consumer")
+                reason = held.failure or "rejected by the consumer"
+                self._settlements.add(held.message, REJECTED, reason)
             self._settlements.wait()
             self._count_unacked()
 

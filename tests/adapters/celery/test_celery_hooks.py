@@ -52,6 +52,8 @@ RENAMES = [
     ("celery.worker.strategy", "on_task_request"),
     ("celery.worker.control", "add_task_queue"),
     ("celery.app.task", "send_task"),
+    ("celery.app.base", "send_task_message"),
+    ("celery.app.base", "_tasks"),
     ("kombu.connection", "max_retries"),
 ]
 REMOVALS = [(Request, "_context"), (AsyncResult, "_maybe_set_cache")]
@@ -123,7 +125,7 @@ def test_a_command_that_a_program_registers_during_the_start_is_wrapped(app, mon
     revoked = []
     worker = SimpleNamespace(connection=app.connection())
     revocations.Revocations(worker).start(worker)
-    worker.coterie_sweeper = SimpleNamespace(on_revoked=revoked.extend)
+    worker.coterie_sweepers = [SimpleNamespace(on_revoked=revoked.extend)]
     assert control.Panel.data["revoke"](SimpleNamespace(consumer=worker), task_id="a") == "own"
     assert revoked == ["a"]
 

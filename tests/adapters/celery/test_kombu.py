@@ -62,7 +62,7 @@ def test_an_ack_is_stored_before_the_channel_closes(connection):
     connection.Producer().publish(1, routing_key="q")
     with connection.channel() as channel:
         Queue("q")(channel).get().ack()
-        pending = [request for _, request in channel._settlements._pending]
+        pending = [request for _, request, _ in channel._settlements._pending]
     assert all(request.completed for request in pending)
     assert connection.transport.cluster.queue("q").stats()["acked"] == 1
 
@@ -71,10 +71,10 @@ def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection, monkey
     with connection.channel() as channel:
         settlements = channel._settlements
         stuck, done = (SimpleNamespace(completed=done, result=None) for done in (False, True))
-        settlements._pending.extend([(None, stuck), (None, done), (None, done)])
+        settlements._pending.extend((None, one, True) for one in (stuck, done, done))
         monkeypatch.setattr(connection.transport.cluster.breaker, "cause", "a timeout")
         settlements.wait()
-        assert settlements._pending.pop() == (None, stuck) and not settlements._pending
+        assert settlements._pending.pop() == (None, stuck, True) and not settlements._pending
 
 
 @pytest.mark.slow

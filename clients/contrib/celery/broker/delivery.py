@@ -27,9 +27,9 @@ logger = logging.getLogger("coterie.celery")
 SETTLING_MAX = 1_000
 
 
-def release_soon(message: Message) -> None:
+def settle_soon(message: Message, verb: int = RELEASE) -> None:
     """For a signal handler or the client's thread, which may neither take a lock nor wait."""
-    request = message._request(RELEASE)
+    request = message._request(verb)
     message._mark_settled()
     message._channel.submit_soon(request)
 
@@ -43,7 +43,7 @@ class Settlements:
 
     def __init__(self, breaker: Breaker) -> None:
         self._breaker = breaker
-        self._pending: deque[tuple[Message, BackgroundSettlement]] = deque()
+        self._pending: deque[tuple[Message, BackgroundSettlement, bool]] = deque()
         self._unsent: deque[tuple[Channel, BackgroundSettlement]] = deque()
         self._is_held = False
         self._lock = threading.RLock()
@@ -58,15 +58,21 @@ class Settlements:
         self._send()
 
     def add(
-        self, message: Message, verb: int, reason: str = "", *, sends: bool = True
+        self,
+        message: Message,
+        verb: int,
+        reason: str = "",
+        *,
+        sends: bool = True,
+        warns: bool = True,
     ) -> BackgroundSettlement:
-        """Without `sends`, the caller must pass the result to `flush`."""
+        """Without `sends`, the caller must pass the result to `flush`. `warns` of a refusal."""
         channel = message._channel
         channel.attach()
         request = BackgroundSettlement(message._lease, message._row(verb, 0, reason))
         message._mark_settled()
         with self._lock:
-            self._pending.append((message, request))
+            self._pending.append((message, request, warns))
             if sends:
                 self._unsent.append((channel, request))
             if not self._is_held:
@@ -90,7 +96,7 @@ class Settlements:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
         with self._lock:
             # Not only those at the head: one queue's partition may be down while others work.
-            done = [request.is_done for _, request in self._pending]
+            done = [request.is_done for _, request, _ in self._pending]
             ordered = sorted(zip(done, self._pending, strict=True), key=lambda each: not each[0])
             self._pending = deque(entry for _, entry in ordered)
             self._collect()
@@ -98,7 +104,7 @@ class Settlements:
             pending = list(self._pending)
         if pending and not self._breaker.is_open:
             with contextlib.suppress(CoterieError):  # the client has closed
-                if not _Completion(pending[0][0]._channel).wait([call for _, call in pending]):
+                if not _Completion(pending[0][0]._channel).wait([one[1] for one in pending]):
                     self._breaker.open("an acknowledgement was not confirmed in time")
             self._collect()
 
@@ -111,8 +117,8 @@ class Settlements:
     def _collect(self) -> None:
         with self._lock:
             while self._pending and self._pending[0][1].is_done:
-                message, request = self._pending.popleft()
-                if type(request.result) is Failure:
+                message, request, warns = self._pending.popleft()
+                if warns and type(request.result) is Failure:
                     logger.warning("%r was not settled: %s", message, request.result.text)
 
 

@@ -22,7 +22,7 @@ from ....queues.queue import Queue
 from ....runtime import forks, uwsgi
 from ....runtime.channel import Channel, on_loop
 from ....runtime.sync_api import blocking
-from .delivery import Settlements, Wakeup, release_soon
+from .delivery import Settlements, Wakeup, settle_soon
 
 BUFFER_MAX = 100
 BATCH_S = 0.05
@@ -211,7 +211,7 @@ class Fetcher:
         with self._lock:
             self._end_batch()  # It withdraws the room first, or the messages would come back.
             while self._buffer:
-                release_soon(self._buffer.popleft())
+                settle_soon(self._buffer.popleft())
 
     def _start_batch(self) -> None:
         if self._timer is not None:

@@ -6,16 +6,35 @@ lock. So each side writes its own mark before it reads the other's.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
 
 from ....queues.message import Message
-from .delivery import release_soon
+from ..._shared.workers.job_options import KEY_OPTION
+from ..attempts import Attempt
+from .delivery import settle_soon
 
 
-class Held(NamedTuple):
+@dataclass(slots=True)
+class Held:
     message: Message
     large_key: str | None
     """If the message is a stub; see large_messages.py."""
+    attempt: Attempt | None = None
+    """Set if its run has raised."""
+
+    @property
+    def failure(self) -> str:
+        """Describes the exception that has ended the task for good, or is empty."""
+        return self.attempt.failure if self.attempt and not self.attempt.is_retried else ""
+
+    def is_plain(self, headers: Mapping[str, Any]) -> bool:
+        """Whether nothing depends on its lease, and a copy of it costs no other task its turn."""
+        lease = self.message._lease
+        settings = lease.queue.settings
+        is_limited = lease.queue.pace or (settings and (settings.max_length or settings.max_bytes))
+        return not (is_limited or self.large_key or lease.delivery.group or headers.get(KEY_OPTION))
 
 
 class Unacked:
@@ -76,4 +95,4 @@ class Unacked:
     def give_back(self, tag: int) -> None:
         self._returned.add(tag)
         if held := self.take(tag):
-            release_soon(held.message)
+            settle_soon(held.message)

@@ -44,13 +44,18 @@ class Caches(NamedTuple):
         if self.kept.get(key) is not None:
             self.kept.delete_large(key)
 
-    def advance_state(self, key: str, value: bytes, ttl: float | None) -> None:
-        """Store a task's state unless it has succeeded. Its first state takes one write."""
+    def advance_state(
+        self, key: str, value: bytes, ttl: float | None, stays: Callable[[bytes], bool] | None
+    ) -> None:
+        """Store a task's state, unless the stored one is a success or `stays`. Its first state
+        takes one write."""
         may_be_first = len(value) <= CHUNK_BYTES and self.kept.get(key) is None
         if may_be_first and self.recent.add(key, value, ttl):
             return
-        if (stored := self.get(key)) is None or self.finality_of(stored) != SUCCEEDED:
-            self.set_state(key, value, ttl)
+        stored = self.get(key)
+        if stored and (self.finality_of(stored) == SUCCEEDED or (stays and stays(stored))):
+            return
+        self.set_state(key, value, ttl)
 
     def touch(self, key: str, ttl: float | None) -> bool:
         return self.kept.touch_large(key, ttl) | self.recent.touch_large(key, ttl)

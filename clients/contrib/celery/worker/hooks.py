@@ -39,6 +39,8 @@ def check(app: Any) -> None:
     if VERSION >= (5, 5):
         require("celery.worker.worker:WorkController.wait_for_soft_shutdown")
         require_use("celery.apps.worker", "wait_for_soft_shutdown")
+    require_use("celery.app.base:Celery.send_task", "send_task_message", "AsyncResult")
+    require_use("celery.app.base:Celery", "_tasks")
     _check_commands()
     _check_retries(app)
 

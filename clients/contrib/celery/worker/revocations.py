@@ -1,8 +1,8 @@
 # mypy: allow-untyped-calls, disable-error-code="import-untyped"
 """Removes revoked ETA tasks from their queue, because workers forget a revocation in three hours.
 
-The worker finds a revoked task by its key, and ends its delay. Celery then receives that task and
-discards it, which also tells its chord.
+The worker cancels a revoked task's message, and cancelled.py then tells its chord. Most ETA tasks
+have their id as their key. Those with a key of the user's, and retries, are found by reading.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import functools
 import logging
 import threading
 from collections import deque
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, TypeAlias
 
 from celery import bootsteps
 from celery.utils.functional import maybe_list
@@ -22,34 +22,59 @@ from celery.worker.control import Panel
 from .....bus.timers import monotonic
 from ....errors import CoterieError
 from ....queues.queue import Queue
-from ..broker.task_keys import key_for
-from ..migration import unkeyed_tasks
+from ..broker.writes import key_for, task_id_of
 from . import scheduled
+from .cancelled import CancelledTasks
 from .eta import delayed_pages, queues_of
 
 logger = logging.getLogger("coterie.celery")
 
-BROADCAST_S = 1.0
-"""Time for a revocation to reach the other workers. One that lacks it would hold the task."""
 RETRY_S = 10.0
 REPEAT_S = 1_800.0
 """All revoked ids are looked up this often, as a task can be sent later, such as by its `retry`."""
 READS_PER_S = 2_000
 """Of all workers of a queue together."""
+BYTES_PER_READ = 1_000
+"""What counts as one read for that pace. A small task has about that size."""
+REST = 9
+"""After reading a queue, a worker rests for so many times as long."""
+
+Pause: TypeAlias = Callable[[float], bool]
+"""Waits after a number of reads, and returns True to stop."""
+Search: TypeAlias = Callable[[Queue, set[str], Pause], None]
+
+
+def by_key(queue: Queue, task_ids: set[str], pause: Pause) -> None:
+    for task_id in task_ids:
+        found = queue.delayed(key=key_for(task_id))
+        if ids := [one.id for one in found if task_id_of(one) == task_id]:
+            queue.cancel(ids)
+        if pause(1):
+            return
+
+
+def by_reading(queue: Queue, task_ids: set[str], pause: Pause) -> None:
+    total = 0.0
+    for page in delayed_pages(queue):
+        if ids := [one.id for one in page if task_id_of(one) in task_ids]:
+            queue.cancel(ids)
+        total += (reads := sum(len(one.body) for one in page) / BYTES_PER_READ)
+        if pause(reads):
+            return
+    pause(REST * total)
 
 
 class Sweeper:
-    """Ends the delays of the revoked tasks in a `kombu.Consumer`'s queues."""
+    """Cancels the revoked tasks that one search finds in a `kombu.Consumer`'s queues."""
 
-    def __init__(self, consumer: Any, revoked: Iterable[object]) -> None:
+    def __init__(self, consumer: Any, revoked: Iterable[object], search: Search) -> None:
         self._consumer = consumer
         self._revoked = revoked
+        self._search = search
         self._requested = threading.Event()
         self._stopped = threading.Event()
         self._new_ids: deque[object] = deque(maxlen=state.REVOKES_MAX)
         self._repeat_at = 0.0
-        self._all_keyed: set[str] = set()
-        """The queues that hold no task without a key."""
 
     def start(self) -> None:
         threading.Thread(target=self.run, name="coterie-revocations", daemon=True).start()
@@ -72,7 +97,7 @@ class Sweeper:
             if monotonic() >= self._repeat_at:
                 self._repeat_at = monotonic() + REPEAT_S
                 task_ids.update(map(str, self._revoked))
-            if task_ids and not self._stopped.wait(BROADCAST_S):
+            if task_ids:
                 for queue in queues_of(self._consumer):
                     try:
                         self._sweep(queue, task_ids)
@@ -86,23 +111,16 @@ class Sweeper:
         def pause(reads: float) -> bool:
             return self._stopped.wait(reads * max(1, stats["consumers"]) / READS_PER_S)
 
-        stats = queue.stats()
-        for key in map(key_for, task_ids) if stats["delayed"] else ():
-            if queue.delayed(1, key=key):  # Most are not, and a read is cheaper than a write.
-                queue.reschedule(key=key, delay=0)
-            if pause(1):
-                return
-        if queue.name not in self._all_keyed and not unkeyed_tasks.make_ready(
-            queue, delayed_pages(queue), task_ids, pause
-        ):
-            self._all_keyed.add(queue.name)
+        if (stats := queue.stats())["delayed"]:
+            self._search(queue, task_ids, pause)
 
 
 class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Runs a `Sweeper` while the worker is connected."""
+    """Cancels revoked tasks and ends cancelled ones, while the worker is connected."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
-    obj: Sweeper | None
+    _cancelled: CancelledTasks | None = None
+    _sweepers: tuple[Sweeper, ...] = ()
 
     def create(self, parent: Any) -> None:
         # The `add_consumer` command returns before it calls this method.
@@ -110,16 +128,31 @@ class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def _add_then_sweep(self, add: Any, *args: Any, **options: Any) -> None:
         add(*args, **options)
-        if self.obj:
-            self.obj.on_queue_added()
+        for sweeper in self._sweepers:
+            sweeper.on_queue_added()
+        if self._cancelled:
+            self._cancelled.start()
 
     def start(self, parent: Any) -> None:
         # Only now, because a program may register its own commands under these names.
         _wrap_commands()
         scheduled.install()
         if parent.connection.transport.driver_type == "coterie":
-            self.obj = parent.coterie_sweeper = Sweeper(parent.task_consumer, state.revoked)
-            self.obj.start()
+            # Each has its own thread, so that a long read holds up no lookup.
+            self._sweepers = parent.coterie_sweepers = tuple(
+                Sweeper(parent.task_consumer, state.revoked, one) for one in (by_key, by_reading)
+            )
+            self._cancelled = CancelledTasks(parent)
+            for sweeper in self._sweepers:
+                sweeper.start()
+            self._cancelled.start()
+
+    def stop(self, parent: Any) -> None:
+        for sweeper in self._sweepers:
+            sweeper.stop()
+        if self._cancelled:
+            self._cancelled.stop()
+        self._sweepers, self._cancelled = (), None
 
     def shutdown(self, parent: Any) -> None:
         self.stop(parent)
@@ -127,7 +160,7 @@ class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
 
 def _then_sweep(revoke: Any, panel: Any, **options: Any) -> Any:
     reply = revoke(panel, **options)
-    if sweeper := getattr(panel.consumer, "coterie_sweeper", None):
+    for sweeper in getattr(panel.consumer, "coterie_sweepers", ()):
         sweeper.on_revoked(maybe_list(options["task_id"]) or ())
     return reply
 

@@ -18,8 +18,9 @@ from kombu.utils import json
 
 from .....bus.signals import reraise_if_from_signal
 from ....queues.views import PeekedMessage
+from ..broker import due_times
 from ..large_messages import key_of, preview
-from .eta import delayed_pages, eta_of, queues_of
+from .eta import delayed_pages, queues_of
 
 logger = logging.getLogger("coterie.celery")
 
@@ -38,7 +39,7 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     room = LISTED_BYTES_MAX - _reply_size(panel, tasks)
     streams = [chain.from_iterable(delayed_pages(one)) for one in queues]
     listed: list[tuple[float, dict[str, Any]]] = []
-    for row in heapq.merge(*streams, key=eta_of):
+    for row in heapq.merge(*streams, key=_due_at):
         task, size = _describe(panel, row, room)
         room -= max(size, len(row.body) // READ_PER_LISTED)
         if room < 0:
@@ -48,10 +49,14 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
             )
             break
         if task:
-            listed.append((eta_of(row), task))
+            listed.append((_due_at(row), task))
     # A delay starts when its put arrives, so close ETAs can come due in another order.
     listed.sort(key=lambda pair: pair[0])
     return [*tasks, *(task for _, task in listed)]
+
+
+def _due_at(row: PeekedMessage) -> float:
+    return row.due_at or 0.0
 
 
 def _reply_size(panel: Any, value: Any) -> int:
@@ -66,6 +71,8 @@ def _describe(panel: Any, row: PeekedMessage, room: int) -> tuple[dict[str, Any]
         channel = consumer.channel
         stored = json.loads(row.body)
         is_stub = key_of(stored) is not None
+        if due_times.is_moved(stored["headers"], row.given_due_at):
+            due_times.set_eta(stored["headers"], _due_at(row))
         message = channel.Message(preview(stored), channel=channel, accept=consumer.accept)
         request = Request(message, app=panel.app, hostname=panel.hostname, decoded=is_stub)
         eta = request.eta.isoformat()

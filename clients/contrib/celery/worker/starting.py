@@ -19,8 +19,11 @@ from celery.worker import state, strategy
 from celery.worker.request import Request
 from kombu.message import Message
 
+from ....errors import CoterieError
 from ..._shared.hooks import MissingHook, require, require_use
+from ..retries import WorkerStopping
 from ..transport import Channel
+from . import outcomes
 
 
 def _channel_of(request: Any) -> Channel | None:
@@ -39,8 +42,14 @@ def _request_of(options: dict[str, Any]) -> Any:
 def _may_start(request: Any) -> bool:
     """Celery forgets a task that may not."""
     channel = _channel_of(request)
-    if channel is None or channel.start_task(request.message.delivery_tag):
+    if channel is None:
         return True
+    if channel.start_task(tag := request.message.delivery_tag):
+        try:
+            if not outcomes.end_if_lost(request, channel):
+                return True
+        except (CoterieError, WorkerStopping):
+            channel.release(tag)
     _forget(request)
     return False
 
@@ -66,6 +75,7 @@ def _apply_here(apply: Any, target: Any, /, *args: Any, **options: Any) -> Any:
     if (channel := _channel_of(request := _request_of(options))) is None:
         return apply(target, *args, **options)
     is_returned = False
+    outcomes.watch(request, channel, options)
     on_accepted = options["accept_callback"]
 
     def unless_returned(function: Any) -> Any:
@@ -88,7 +98,11 @@ def _apply_here(apply: Any, target: Any, /, *args: Any, **options: Any) -> Any:
 
 def _apply_elsewhere(apply: Any, /, *args: Any, **options: Any) -> Any:
     """The pool may begin the task at any time from now on."""
-    return apply(*args, **options) if _may_start(_request_of(options)) else None
+    if not _may_start(request := _request_of(options)):
+        return None
+    if (channel := _channel_of(request)) is not None:
+        outcomes.watch(request, channel, options)
+    return apply(*args, **options)
 
 
 class _Children:
@@ -106,7 +120,7 @@ class _Children:
         self._next: Any = None
 
     def apply(self, *args: Any, **options: Any) -> Any:
-        if _channel_of(request := _request_of(options)) is None:
+        if (channel := _channel_of(request := _request_of(options))) is None:
             return self._apply(*args, **options)
         if request is not self._next:
             self._start_waiting()
@@ -117,6 +131,7 @@ class _Children:
             self._release_semaphore()
             return None
         self._running.add(request)
+        outcomes.watch(request, channel, options)
         for name in ("callback", "error_callback"):
             options[name] = partial(self._on_end, request, options[name])
         return self._apply(*args, **options)

@@ -7,7 +7,7 @@ from kombu import Connection, Queue
 
 import coterie
 from coterie.clients.contrib.celery import large_messages
-from coterie.clients.queues.queue import Queue as StoredQueue
+from coterie.clients.contrib.celery.broker import writes
 from coterie.protocols.queue.messages import RELEASE
 
 from support.processes import until
@@ -88,14 +88,14 @@ def test_a_worker_sweeps_until_its_connection_closes(url, send, stored, parts, m
 def test_a_sender_that_never_learns_the_id_loses_and_leaks_nothing(
     send, queue, parts, sweep, monkeypatch, is_queued
 ):
-    def put(self, row, key):
+    def put(*args, **options):
         sweep()  # The queue is empty, but the write is recent.
         if is_queued:
-            put_row(self, row, key=key)
+            put_row(*args, **options)
         raise coterie.Indeterminate("no response")
 
-    put_row = StoredQueue._put_row
-    monkeypatch.setattr(StoredQueue, "_put_row", put)
+    put_row = writes.put
+    monkeypatch.setattr(writes, "put", put)
     with pytest.raises(Exception, match="no response"):
         send()
     assert len(parts) == 5

@@ -5,6 +5,7 @@ import math
 import random
 import time
 import uuid
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import kombu
@@ -13,7 +14,7 @@ from celery import Celery
 from kombu.utils import json
 
 import coterie
-from coterie.clients.contrib.celery.migration import unkeyed_tasks
+from coterie.clients.contrib.celery.broker import writes
 from coterie.clients.contrib.celery.worker import revocations, scheduled
 from coterie.clients.queues import queue as queues
 
@@ -46,6 +47,10 @@ def listed(panel):
     return [task["request"]["id"] for task in scheduled._with_delayed(lambda _: [], panel)]
 
 
+def revoke(panel, task_id, search=revocations.by_key):
+    search(panel.queue, {task_id}, lambda reads: False)
+
+
 def test_only_tasks_that_the_worker_accepts_are_listed(panel):
     ids = [send(panel) for _ in range(5)]
     send(panel, serializer="pickle")
@@ -59,7 +64,7 @@ def test_a_large_task_is_listed_and_found_without_its_parts(panel):
     panel.consumer.task_consumer.channel._cluster.cache("messages").clear()
     assert listed(panel) == ids
     assert scheduled._with_delayed(lambda _: [], panel)[1]["request"]["args"].startswith("('xxx")
-    revocations.Sweeper(None, ())._sweep(panel.queue, {ids[1]})
+    revoke(panel, ids[1])
     assert listed(panel) == [ids[0], ids[2]]
 
 
@@ -69,24 +74,23 @@ def test_a_long_list_is_cut_with_a_warning(panel, caplog):
     assert "lists only 3 tasks" in caplog.text
 
 
-def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request):
-    def fail_once(queue, **_):
-        monkeypatch.setattr(queues.Queue, "reschedule", reschedule)
+@pytest.mark.parametrize("search", [revocations.by_key, revocations.by_reading])
+def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request, search):
+    def fail_once(*_):
+        monkeypatch.setattr(queues.Queue, "cancel", cancel)
         raise coterie.Unavailable("no leader")
 
-    reschedule = queues.Queue.reschedule
-    monkeypatch.setattr(queues.Queue, "reschedule", fail_once)
-    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
+    cancel = queues.Queue.cancel
+    monkeypatch.setattr(queues.Queue, "cancel", fail_once)
     monkeypatch.setattr(revocations, "RETRY_S", 0)
     ids = [send(panel) for _ in range(5)]
     panel.queue.put_many([b"\xff", b"[]", b'{"headers": {"id": []}}'], delay=999)
-    revoked = {ids[0], ids[3]}
-    sweeper = revocations.Sweeper(panel.consumer.task_consumer, revoked)
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {ids[0], ids[3]}, search)
     request.addfinalizer(sweeper.stop)
     sweeper.start()
-    until(lambda: panel.queue.stats()["ready"] == 2, "the revoked tasks are ready")
+    until(lambda: panel.queue.stats()["delayed"] == 6, "the revoked tasks are gone")
     sweeper.on_revoked([ids[4]])
-    until(lambda: panel.queue.stats()["ready"] == 3, "the next one is ready")
+    until(lambda: panel.queue.stats()["delayed"] == 5, "the next one is gone")
     assert listed(panel) == ids[1:3]
 
 
@@ -141,25 +145,37 @@ def test_nothing_is_read_from_another_broker(panel):
         assert listed(panel) == []
 
 
-def test_a_search_waits_for_the_broadcast_and_for_each_read(panel, monkeypatch):
-    task_id, pauses, ends = send(panel, "x" * 600_000), [], iter([False, True])
-    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {"other"})
-    sweeper._stopped = SimpleNamespace(wait=pauses.append, is_set=lambda: next(ends))
-    sweeper._requested.set()
-    sweeper.run()
-    assert pauses == [revocations.BROADCAST_S, 0.0005, pytest.approx(0.4, abs=0.01)]
+def test_reading_a_queue_is_paced_and_followed_by_a_rest(panel):
+    task_id, pauses = send(panel, "x" * 600_000), []
+    sweeper = revocations.Sweeper(None, (), revocations.by_reading)
+    sweeper._stopped = SimpleNamespace(wait=pauses.append)
+    sweeper._sweep(panel.queue, {"other"})
+    assert pauses == pytest.approx([0.4, 3.6], rel=0.03)
     assert listed(panel) == [task_id]
 
 
 def test_a_task_that_is_sent_after_its_revocation_is_found(panel, monkeypatch, request):
-    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
     monkeypatch.setattr(revocations, "REPEAT_S", 0.05)
-    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {"late"})
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, {"late"}, revocations.by_key)
     request.addfinalizer(sweeper.stop)
     sweeper.start()
-    until(lambda: sweeper._all_keyed, "the first search has ended")
-    send(panel, task_id="late")
-    until(lambda: panel.queue.stats()["ready"], "it is ready")
+    for _ in range(2):
+        send(panel, task_id="late")
+        until(lambda: not listed(panel), "it is gone")
+
+
+def test_a_moved_task_is_listed_at_its_new_time(panel):
+    eta = datetime(2099, 1, 2, 3, 4, 5, 678_901, UTC)
+    ids = [send(panel, countdown=None, eta=eta), send(panel)]
+    assert panel.queue.reschedule(key=ids[1], at=eta.replace(year=2100)) == 1
+    tasks = scheduled._with_delayed(lambda _: [], panel)
+    assert [task["request"]["id"] for task in tasks] == ids
+    assert [datetime.fromisoformat(task["eta"]) for task in tasks] == [eta, eta.replace(year=2100)]
+
+
+def test_an_eta_without_a_zone_waits_in_its_queue(panel):
+    send(panel, countdown=None, eta=datetime(2099, 1, 1))
+    assert panel.queue.delayed()[0].due_at == datetime(2099, 1, 1, tzinfo=UTC).timestamp()
 
 
 def test_an_oversized_task_hides_no_others(panel):
@@ -171,18 +187,17 @@ def test_an_oversized_task_hides_no_others(panel):
     "body", [b"[" * 100_000, b'{"__type__": "decimal", "__value__": "x"}'], ids=["deep", "typed"]
 )
 def test_a_search_survives_any_error_of_a_decoder(body):
-    assert unkeyed_tasks._id_of(SimpleNamespace(body=body)) is None
+    assert writes.task_id_of(SimpleNamespace(body=body)) is None
 
 
-def test_a_queue_is_read_only_while_it_has_tasks_of_earlier_releases(panel, monkeypatch):
-    ids, sweeper = [send(panel) for _ in range(3)], revocations.Sweeper(None, ())
-    for name in ("old", "older"):
-        panel.queue.put(json.dumps({"headers": {"id": name, "eta": "2100"}}).encode(), delay=999)
-    for count, task_id in enumerate([ids[0], "old", "older", ids[1]], 1):
-        if task_id == ids[1]:
-            monkeypatch.setattr(revocations, "delayed_pages", None)
-        sweeper._sweep(panel.queue, {task_id})
-        assert panel.queue.stats()["ready"] == count
+def test_a_task_with_another_key_or_none_is_found_by_reading(panel):
+    ids = [send(panel, coterie_key="mine"), send(panel, task_id="other", coterie_key="old")]
+    panel.queue.put(json.dumps({"headers": {"id": "old", "eta": "2100"}}).encode(), delay=999)
+    revoke(panel, "old")
+    assert panel.queue.stats()["delayed"] == 3
+    for task_id in ("old", ids[0]):
+        revoke(panel, task_id, revocations.by_reading)
+    assert (panel.queue.stats()["delayed"], listed(panel)) == (1, ["other"])
 
 
 @pytest.mark.parametrize("confirms", [True, False])
@@ -194,10 +209,8 @@ def test_a_revocation_reaches_each_task_with_that_id(panel, monkeypatch, task_id
         for size, countdown in [(1, 30), (1, None), (1, 999), (3_000_000, 999)]:
             send(panel, "x" * size, task_id=task_id, countdown=countdown, connection=connection)
     assert [one.key for one in panel.queue.peek()] == [None]
-    sweeper = revocations.Sweeper(None, ())
-    sweeper._all_keyed.add(panel.queue.name)
-    sweeper._sweep(panel.queue, {task_id})
-    assert panel.queue.stats()["ready"] == 4
+    revoke(panel, task_id)
+    assert (panel.queue.stats()["ready"], panel.queue.stats()["delayed"]) == (1, 0)
 
 
 @pytest.mark.parametrize("years", [50, 500])
@@ -210,7 +223,7 @@ def test_a_task_waits_in_its_queue_for_up_to_a_century(panel, years):
 
 
 def test_a_search_is_requested_once_a_queue_has_been_added():
-    sweeper, early = revocations.Sweeper(None, ()), []
+    sweeper, early = revocations.Sweeper(None, (), revocations.by_key), []
     sweeper._repeat_at = math.inf
     worker = SimpleNamespace(
         steps=[], add_task_queue=lambda _: early.append(sweeper._requested.is_set())
@@ -218,6 +231,6 @@ def test_a_search_is_requested_once_a_queue_has_been_added():
     step = revocations.Revocations(worker)
     step.include(worker)
     worker.add_task_queue("on another broker")
-    step.obj = sweeper
+    step._sweepers = (sweeper,)
     worker.add_task_queue("more")
     assert early == [False, False] and sweeper._requested.is_set() and not sweeper._repeat_at
