@@ -147,10 +147,10 @@ class Elected(Candidate):
         """Start again, because Celery has no call that makes a scheduler forget what it read."""
         self._close_store()
         kept = {name: vars(self)[name] for name in ("_arguments", "_election", "_grant")}
-        vars(self).clear()
+        self.__dict__.clear()
         args, options = kept["_arguments"]
         type(self).__init__(self, *args, **options)
-        vars(self).update(kept)
+        self.__dict__.update(kept)
         self.setup_schedule()
         self._is_set_up = True
 

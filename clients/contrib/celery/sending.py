@@ -60,9 +60,10 @@ def _options_of(app: Any, name: str, options: Mapping[str, Any]) -> dict[str, An
 
     As in Celery's routing, a keyword of None is not given.
     """
+    task_class: Any = type(app._tasks.get(name))
     return {
         one: value
-        for source in (_declared(type(app._tasks.get(name))), options.get("headers") or {}, options)
+        for source in (_declared(task_class), options.get("headers") or {}, options)
         for one, value in source.items()
         if isinstance(one, str)
         and one.startswith(PREFIX)

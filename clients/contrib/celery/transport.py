@@ -78,15 +78,10 @@ def _is_expendable(message: Any) -> bool:
     return _is_transient(message) and set(message["headers"]) in ({"hostname"}, {"ticket", "clock"})
 
 
-class Delivered(virtual.Message):
-    held: Held
-
-
 class Channel(virtual.Channel):
     """Keeps kombu's message format and routing, and replaces its emulated acks with leases."""
 
     max_priority = PRIORITY_MAX
-    Message = Delivered
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -541,7 +536,7 @@ class Channel(virtual.Channel):
                 due_times.end_wait(headers, leased.due_at)
             if delivery.is_redriven and "retries" in headers:
                 headers["retries"] = 0
-            message = self.Message(payload, channel=self)
+            message: Any = self.Message(payload, channel=self)
         except BaseException as error:
             self._count_unacked()
             if is_from_signal(error) or not isinstance(error, Exception):
@@ -552,7 +547,7 @@ class Channel(virtual.Channel):
         if notes and not delivery.is_redriven and self._settle_as_noted(leased, notes, headers):
             self._count_unacked()
             return None
-        held = message.held = Held(leased, key)
+        held = message.held = Held(leased, key)  # worker/outcomes.py needs it after the ack too.
         if no_ack and is_reply and not key:
             self._replies.append(leased)
         elif no_ack:
@@ -593,9 +588,8 @@ class Channel(virtual.Channel):
     def _ack(self, held: Held, now: bool = False) -> BackgroundSettlement:
         """A task that has failed for good becomes a dead letter instead."""
         verb, failure = REJECTED if held.failure else ACK, held.failure
-        is_retried = held.attempt is not None and held.attempt.is_retried  # That ends its lease.
         add = self._settlements.add
-        request = add(held.message, verb, failure, sends=not now, warns=not is_retried)
+        request = add(held.message, verb, failure, sends=not now, warns=not held.is_retried)
         if now:
             self._settlements.flush(self._cluster.client._thread, request)
         if held.large_key and not failure:
@@ -613,11 +607,11 @@ class Channel(virtual.Channel):
         return held is not None
 
     def settle_kept(self, held: Held) -> None:
-        self.start_marks.delete_after(held.message, self._ack(held))
+        self.start_marks.delete_after(held, self._ack(held))
 
-    def report_failure(self, held: Held) -> None:
+    def report_failure(self, held: Held, failure: str) -> None:
         """Make a dead letter of a task that has failed after its ack."""
-        row = late_failures.failed_row(held.message.raw, held.failure)
+        row = late_failures.failed_row(held.message.raw, failure)
         queue = self._cluster.client.queue(held.message._lease.queue.name)
         self._used_outbox = True
         self._cluster.outbox.add(queue, Outgoing(row, None, is_expendable=True))

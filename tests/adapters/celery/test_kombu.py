@@ -63,14 +63,14 @@ def test_an_ack_is_stored_before_the_channel_closes(connection):
     with connection.channel() as channel:
         Queue("q")(channel).get().ack()
         pending = [request for _, request, _ in channel._settlements._pending]
-    assert all(request.completed for request in pending)
+    assert all(request.is_done for request in pending)
     assert connection.transport.cluster.queue("q").stats()["acked"] == 1
 
 
 def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection, monkeypatch):
     with connection.channel() as channel:
         settlements = channel._settlements
-        stuck, done = (SimpleNamespace(completed=done, result=None) for done in (False, True))
+        stuck, done = (SimpleNamespace(is_done=done, result=None) for done in (False, True))
         settlements._pending.extend((None, one, True) for one in (stuck, done, done))
         monkeypatch.setattr(connection.transport.cluster.breaker, "cause", "a timeout")
         settlements.wait()

@@ -14,6 +14,7 @@ from ....errors import CoterieError
 from ....queues.message import Message
 from ....queues.sharing import BackgroundSettlement
 from ..cluster import Cluster
+from .unacked import Held
 
 TTL_S = 7 * 86_400
 """For the marks that a dead worker leaves."""
@@ -29,7 +30,7 @@ def _key_of(message: Message) -> str:
 class StartMarks:
     def __init__(self, cluster: Cluster) -> None:
         self._cache, self._breaker = cluster.cache("starts"), cluster.breaker
-        self._settled: deque[tuple[str, BackgroundSettlement]] = deque(maxlen=SETTLED_MAX)
+        self._settled: deque[tuple[str, BackgroundSettlement, bool]] = deque(maxlen=SETTLED_MAX)
 
     def add(self, message: Message) -> None:
         if not self._breaker.is_open:
@@ -43,14 +44,15 @@ class StartMarks:
         with self._breaker.watch():
             return _key_of(message) in self._cache
 
-    def delete_after(self, message: Message, settlement: BackgroundSettlement) -> None:
-        self._settled.append((_key_of(message), settlement))
+    def delete_after(self, held: Held, settlement: BackgroundSettlement) -> None:
+        self._settled.append((_key_of(held.message), settlement, held.is_retried))
 
     def _delete_settled(self) -> None:
         keys = []
         with contextlib.suppress(IndexError):  # Other threads take from it too.
             while self._settled[0][1].is_done:
-                key, settlement = self._settled.popleft()
+                key, settlement, is_retried = self._settled.popleft()
                 # After a refusal, another worker may have the task, and needs the mark.
-                keys += [key] if settlement.is_done and settlement.result is None else []
+                if settlement.is_done and (is_retried or settlement.result is None):
+                    keys.append(key)
         self._cache.delete_many(keys)

@@ -22,12 +22,17 @@ class Held:
     large_key: str | None
     """If the message is a stub; see large_messages.py."""
     attempt: Attempt | None = None
-    """Set if its run has raised."""
+    """Set when its run ends with an exception, or with a kept lease."""
 
     @property
     def failure(self) -> str:
         """Describes the exception that has ended the task for good, or is empty."""
         return self.attempt.failure if self.attempt and not self.attempt.is_retried else ""
+
+    @property
+    def is_retried(self) -> bool:
+        """Whether its retry was sent, which may have ended its lease."""
+        return self.attempt is not None and self.attempt.is_retried
 
     def is_plain(self, headers: Mapping[str, Any]) -> bool:
         """Whether nothing depends on its lease, and a copy of it costs no other task its turn."""
@@ -57,7 +62,7 @@ class Unacked:
 
     def message(self, tag: int) -> Message | None:
         held = self._held.get(tag)
-        return held and held.message
+        return held.message if held else None
 
     def take(self, tag: int) -> Held | None:
         """Only one caller gets it."""

@@ -14,7 +14,7 @@ from celery.exceptions import TaskRevokedError
 
 def with_nested(steps: Iterable[Any]) -> Iterator[Any]:
     """Yield these signatures, and all within those that are groups, chains or chords."""
-    for step in steps:
+    for step in (one for one in steps if isinstance(one, dict)):
         yield step
         if step.get("subtask_type"):
             parts = step["kwargs"]

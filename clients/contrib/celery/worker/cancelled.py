@@ -65,7 +65,8 @@ class CancelledTasks:
                 stored = json.loads(self._transport.large_messages.read(key))
         app, channel = self._worker.app, self._consumer.channel
         message = channel.Message(preview(stored), channel=channel, accept=self._consumer.accept)
-        headers, body = message.headers, ((), {}, {})
+        headers = message.headers
+        body: Any = (), {}, {}
         with contextlib.suppress(Exception):  # The headers suffice for the task itself.
             body = message.payload
         if isinstance(body, dict):

@@ -124,16 +124,18 @@ class _Run:
         error = error.exc if isinstance(error, ExceptionWithTraceback) else error
         failure = _failure_of(request, get_pickled_exception(error))
         properties, is_retried = request.message.properties, isinstance(error, Retry)
-        attempt = self._held.attempt = attempts.Attempt(request.id, failure, properties, is_retried)
-        was_acked = request.acknowledged and not request.task.acks_late
+        attempt = attempts.Attempt(request.id, failure, properties, is_retried)
+        # Celery may not have sent that ack yet, which must not report the failure as well.
+        was_acked = request.acknowledged and not (request.task.acks_late or self.is_kept)
+        self._held.attempt = None if was_acked else attempt
         try:
             with attempts.ending(attempt):  # Celery may retry a task whose pool process is lost.
                 tell_celery()
         finally:
             if self._if_dropped is not None and self._if_dropped.detach():
                 self._channel.settle_kept(self._held)
-            elif was_acked and self._held.failure:
-                self._channel.report_failure(self._held)
+            elif was_acked and failure and not attempt.is_retried:
+                self._channel.report_failure(self._held, failure)
 
 
 def _failure_of(request: Any, error: BaseException | None) -> str:

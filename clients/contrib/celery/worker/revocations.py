@@ -22,6 +22,7 @@ from celery.worker.control import Panel
 from .....bus.timers import monotonic
 from ....errors import CoterieError
 from ....queues.queue import Queue
+from ....queues.views import PeekedMessage
 from ..broker.writes import key_for, task_id_of
 from . import scheduled
 from .cancelled import CancelledTasks
@@ -44,11 +45,15 @@ Pause: TypeAlias = Callable[[float], bool]
 Search: TypeAlias = Callable[[Queue, set[str], Pause], None]
 
 
+def _cancel_among(page: list[PeekedMessage], queue: Queue, task_ids: set[str]) -> None:
+    if ids := [one.id for one in page if task_id_of(one) in task_ids]:
+        queue.cancel(ids)
+
+
 def by_key(queue: Queue, task_ids: set[str], pause: Pause) -> None:
     for task_id in task_ids:
-        found = queue.delayed(key=key_for(task_id))
-        if ids := [one.id for one in found if task_id_of(one) == task_id]:
-            queue.cancel(ids)
+        for page in delayed_pages(queue, key_for(task_id)):
+            _cancel_among(page, queue, {task_id})  # A user's key may equal this id.
         if pause(1):
             return
 
@@ -56,8 +61,7 @@ def by_key(queue: Queue, task_ids: set[str], pause: Pause) -> None:
 def by_reading(queue: Queue, task_ids: set[str], pause: Pause) -> None:
     total = 0.0
     for page in delayed_pages(queue):
-        if ids := [one.id for one in page if task_id_of(one) in task_ids]:
-            queue.cancel(ids)
+        _cancel_among(page, queue, task_ids)
         total += (reads := sum(len(one.body) for one in page) / BYTES_PER_READ)
         if pause(reads):
             return

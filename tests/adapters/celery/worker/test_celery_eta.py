@@ -117,7 +117,7 @@ def test_a_list_reads_few_tasks_with_large_callbacks(panel):
 
 
 def test_a_task_is_listed_once_if_the_end_of_its_page_is_revoked(panel, monkeypatch):
-    def list_then_end(queue, count, after):
+    def list_then_end(queue, count, key, after):
         page = delayed(queue, count, after=after)
         queue.reschedule([one.id for one in page[-1:]], delay=0)
         return page

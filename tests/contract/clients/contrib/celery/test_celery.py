@@ -280,7 +280,8 @@ def test_an_eta_task_is_listed_until_it_is_revoked(site, pool):
     kept, revoked = (site.task("record", "eta").apply_async(countdown=86_400) for _ in range(2))
     assert scheduled() == {kept.id, revoked.id}
     revoked.revoke()
-    until(lambda: site.queue.stats()["acked"] == 1, "the worker has discarded it")
+    until(lambda: site.queue.stats()["delayed"] == 1, "the worker has deleted it")
+    until(revoked.ready, "its result has ended")
     assert (scheduled(), revoked.state, site.runs()) == ({kept.id}, "REVOKED", {})
 
 

@@ -348,7 +348,7 @@ def test_priorities_and_times_mean_what_they_do_on_other_brokers(site_on, framew
         assert time.time() > due_at
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_a_duplicate_is_not_stored_and_its_sender_gets_the_waiting_tasks_result(site_on, cluster):
     site = site_on(cluster, processes=1)
     sent = [site.send("count", number, key="order/42", group="acme") for number in (1, 2, 3)]
@@ -360,7 +360,7 @@ def test_a_duplicate_is_not_stored_and_its_sender_gets_the_waiting_tasks_result(
     assert sorted(site.lines("done")) == ["1", "4", "5"]
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_a_key_and_a_group_survive_a_retry_which_keeps_no_new_task_out(site_on, cluster):
     site = site_on(cluster, processes=1, retry_delay_s=600)
     site.send("fail", key="order/42", group="acme")
@@ -375,7 +375,7 @@ def test_a_key_and_a_group_survive_a_retry_which_keeps_no_new_task_out(site_on, 
         assert site.queue.cancel(key=first.key) == 2
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_a_task_passes_no_key_or_group_to_the_tasks_that_it_sends(site_on, cluster):
     site = site_on(cluster, processes=1)
     site.send("send_when_told", 1, False, key="order/42", group="acme")
@@ -387,7 +387,7 @@ def test_a_task_passes_no_key_or_group_to_the_tasks_that_it_sends(site_on, clust
     assert child.group is None and child.key != "order/42"
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_the_result_of_a_cancelled_or_replaced_task_ends(site_on, cluster, cancelled, tmp_path):
     site = site_on(cluster, processes=1, threads=1, tasks=10, retry_delay_s=600)
     sent = [site.send("count", number, key="export", if_exists="replace") for number in (1, 2)]
@@ -434,7 +434,7 @@ def test_a_cancelled_member_counts_once_in_its_group(site_on, cluster, tmp_path)
     assert site.lines("done") == ["1", "held", "9"]
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 @pytest.mark.parametrize("when", ["delay_s", "due_at"])
 def test_a_task_runs_at_the_time_that_an_operator_gives_it(site_on, cluster, when):
     site = site_on(cluster, processes=1)
@@ -471,7 +471,7 @@ def test_a_worker_deletes_a_schedule_that_no_worker_has_any_more(site_on, cluste
         until(lambda: not site.queue.schedules(), "the schedule's end", 60)
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_a_tenants_rate_holds_across_workers_and_occupies_none(site_on, cluster):
     site = site_on(cluster, processes=2, threads=1)
     site.queue.configure(group_rate="4/s", group_concurrency=10)
@@ -487,7 +487,7 @@ def test_a_tenants_rate_holds_across_workers_and_occupies_none(site_on, cluster)
     assert min(late - early for early, late in zip(times, times[5:], strict=False)) > 0.75
 
 
-@scenario(celery="it has no such options yet")
+@scenario()
 def test_a_quiet_tenant_waits_one_round_beside_100_000_tasks_and_a_nodes_kill(site_on):
     def wait_of(name):
         """Return how many of the other tenant's tasks start between a task's send and its start."""
