@@ -48,4 +48,5 @@ def send_another():
 
 @app.task(name="slow", time_limit=1)
 def slow():
-    time.sleep(30)
+    while True:  # until its time limit
+        time.sleep(0.02)
