@@ -1,6 +1,7 @@
 """Celery tasks that fail, retry and wait. Each run leaves a line in a file."""
 
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -48,5 +49,4 @@ def send_another():
 
 @app.task(name="slow", time_limit=1)
 def slow():
-    while True:  # until its time limit
-        time.sleep(0.02)
+    threading.Event().wait()
