@@ -274,7 +274,8 @@ def test_a_read_only_database_that_a_router_excludes_gets_no_row(run):
 def test_a_change_uses_no_database_that_has_only_other_tasks(run):
     run("""
         migrate()
-        with without_callbacks(), atomic("other"):
+        no_cluster = mock.patch.object(coterie.Cache, "set", side_effect=AssertionError)
+        with without_callbacks(), no_cluster, atomic("other"):
             unrelated = note.enqueue("unrelated")
         with mock.patch.object(connections["other"], "cursor", side_effect=OSError) as cursor:
             with atomic():

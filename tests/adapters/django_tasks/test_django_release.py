@@ -153,8 +153,10 @@ def test_a_row_that_both_releases_send_runs_once(run, has_run):
     """
     run(keeps_its_row, is_old=True, result_ttl_s=0)
     program = f"""
+        put = coterie.Queue.put
+        coterie.Queue.put = lambda self, body, dedup_id, **options: put(self, body, **options)
         call_command("coterie_worker", "--batch")
-        assert len(runs) == (not {has_run}) and not rows()
+        assert len(runs) == (not {has_run}) and not rows() and queue.stats()["put"] == 1
     """
     run("migrate()", result_ttl_s=0)
     run(program, result_ttl_s=0)
@@ -214,4 +216,17 @@ def test_a_task_beyond_the_latest_releases_longest_delay_runs_at_its_time(run):
         assert moved.reschedule(in_days(0))
         call_command("coterie_worker", "--batch")
         assert runs == ["b"]
+    """)
+
+
+def test_a_task_of_the_latest_release_shows_a_move_of_a_few_seconds(run):
+    run('open("id", "w").write(note.using(run_after=in_days(1)).enqueue("a").id)', is_old=True)
+    run("""
+        from coterie.clients.contrib.django_tasks.finder import record_in
+
+        message = queue.find(key=open("id").read())
+        given = message.given_due_at
+        message.given_due_at, message.due_at = None, given + 5  # as in cluster version 10
+        shown = record_in(message).to_result("default").task.run_after
+        assert shown.timestamp() == pytest.approx(given + 5, abs=0.001)
     """)
