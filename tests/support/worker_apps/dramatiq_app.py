@@ -36,7 +36,9 @@ def options_for(priority=None, delay_s=None, due_at=None):
 
 class App:
     def __init__(self, options):
-        self.broker = CoterieBroker(options.url, schedules=options.schedules("count"))
+        # The latest release's workers run this too, and take no schedules.
+        periodic = {"schedules": options.schedules("count")} if options.every_s else {}
+        self.broker = CoterieBroker(options.url, **periodic)
         self.backend = CoterieResultBackend(options.url)
         self.broker.add_middleware(Results(backend=self.backend, store_results=options.has_results))
         self.broker.add_middleware(GroupCallbacks(CoterieRateLimiterBackend(options.url)))

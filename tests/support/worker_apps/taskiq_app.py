@@ -40,7 +40,9 @@ class NextStep(TaskiqMiddleware):
 
 class App:
     def __init__(self, options):
-        self.broker = CoterieBroker(options.url, schedules=options.schedules("count"))
+        # The latest release's workers run this too, and take no schedules.
+        periodic = {"schedules": options.schedules("count")} if options.every_s else {}
+        self.broker = CoterieBroker(options.url, **periodic)
         if options.has_results:
             self.broker.with_result_backend(CoterieResultBackend(options.url))
         retries = SmartRetryMiddleware(options.retries + 1, default_retry_label=True)
