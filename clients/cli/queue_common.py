@@ -119,7 +119,7 @@ def to_json(message: Message | PeekedMessage) -> dict[str, Any]:
 def task_of(message: Message | PeekedMessage) -> Task | None:
     from ..queues.tasks.envelopes import decode
 
-    return decode(message.body, message.headers, message.enqueued_at)
+    return decode(message.body, message.headers, message.enqueued_at, message.key)
 
 
 def _age(message: PeekedMessage) -> str:

@@ -84,6 +84,12 @@ def test_a_task_has_the_key_that_its_sender_gave():
     assert {decode(one, {}).key for one in (*bodies, django_body(key="crm/acme"))} == {"crm/acme"}
 
 
+def test_only_a_users_text_counts_as_the_key_of_a_message():
+    assert decode(dramatiq_body(), {}, key="of the actor").key == "of the actor"
+    assert decode(celery_body(), {}, key="id-1").key is None
+    assert decode(django_body(), {}, key="a digest").key is None
+
+
 @pytest.mark.parametrize("framework", BODIES)
 def test_a_call_is_short_whatever_its_arguments(framework):
     deep = json.loads("[" * 100 + "]" * 100)
@@ -118,7 +124,7 @@ def test_a_large_celery_task_is_read_from_its_stub():
 
 def test_messagepack_is_read():
     body = msgspec.msgpack.encode(json.loads(taskiq_body(["acme"])))
-    assert decode(body, {}) == Task("taskiq", "id-1", None, NAME, f"{NAME}('acme')")
+    assert decode(body, {}) == Task("taskiq", "id-1", None, NAME, f"{NAME}('acme')", 0)
 
 
 def test_a_periodic_task_has_the_id_of_its_run():

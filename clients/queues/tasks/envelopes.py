@@ -29,18 +29,32 @@ _MESSAGEPACK_MAPS = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
 
 class Task(NamedTuple):
     """A task of Celery, Dramatiq, taskiq or `django.tasks`, with its framework's `id` and `key`.
-    `call` is a short text such as `tasks.sync_crm('acme')`."""
+    `call` is a short text such as `tasks.sync_crm('acme')`. `retries` is the framework's count,
+    because a retry uses up no delivery."""
 
     framework: str
     id: str
     key: str | None
     name: str
     call: str
+    retries: int
 
 
-def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) -> Task | None:
-    """Return a message's task, or None if its body is none that can be read safely."""
+def decode(
+    body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0, key: str | None = None
+) -> Task | None:
+    """Return a message's task, or None if its body is none that can be read safely.
 
+    `key` is the message's. An envelope lacks a key that the task's definition gave it.
+    """
+    task = _in_envelope(body, headers, enqueued_at)
+    # Django's messages have a digest as their key, and Celery's ETA tasks their id.
+    if task and key and task.framework != "django" and key != task.id:
+        return task._replace(key=task.key or key)
+    return task
+
+
+def _in_envelope(body: bytes, headers: Mapping[str, str], enqueued_at: float) -> Task | None:
     def run_or(task_id: str, fields: object) -> str:
         """All runs of a schedule have one body, so a worker derives the id of each."""
         if (schedule := headers.get(SCHEDULE_HEADER)) and isinstance(fields, dict):
@@ -59,7 +73,9 @@ def decode(body: bytes, headers: Mapping[str, str], enqueued_at: float = 0.0) ->
             return _task("taskiq", run_or(task_id, fields), fields, name, _arguments(call))
         case {"path": str(name), "id": str(task_id), "queue_name": str(), "args": _} as call:
             task_id = task_id if call.get("times") else run_or(task_id, call)
-            fields = {"coterie_key": call.get("key")}
+            errors = call.get("errors")
+            retries = len(errors) if isinstance(errors, list) else 0
+            fields = {"coterie_key": call.get("key"), "retries": retries}
             return _task("django", task_id, fields, name, _arguments(call))
     return None
 
@@ -92,7 +108,10 @@ def _arguments(call: Mapping[str, object]) -> str:
 
 
 def _task(framework: str, task_id: str, options: object, name: str, arguments: str) -> Task:
-    key = options.get("coterie_key") if isinstance(options, dict) else None
+    fields = options if isinstance(options, dict) else {}
+    key, count = fields.get("coterie_key"), fields.get("retries") or fields.get("_retries")
+    digits = str(count) if isinstance(count, int | str) else ""  # taskiq's labels are text.
+    retries = int(digits) if digits.isdecimal() and len(digits) < 10 else 0
     shown_key = calls.text(key) if key and isinstance(key, str) else None
     name = calls.text(name)
-    return Task(framework, calls.text(task_id), shown_key, name, f"{name}({arguments})")
+    return Task(framework, calls.text(task_id), shown_key, name, f"{name}({arguments})", retries)

@@ -212,5 +212,5 @@ def _row(message: PeekedMessage, full: bool) -> MessageRow:
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
         message.reason, MessageFailure(*message.failure) if message.failure else None,
         message.state, message.due_at, message.key, message.group, message.priority,
-        message.is_marked, task_in(message.body, message.headers, message.enqueued_at),
+        message.is_marked, task_in(message.body, message.headers, message.enqueued_at, message.key),
     )  # fmt: skip

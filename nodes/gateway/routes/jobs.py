@@ -49,14 +49,15 @@ ERRORS = (404, 408, 409, 413, 415)
 
 
 class FrameworkTask(msgspec.Struct):
-    """The task in a body. `framework` is "celery", "dramatiq", "taskiq" or "django". `id` and `key`
-    are that framework's, and `call` is a short text such as `tasks.sync_crm('acme')`."""
+    """The task in a body. `framework` is "celery", "dramatiq", "taskiq" or "django". `id`, `key`
+    and the count of `retries` are that framework's. `call` reads like `sync_crm('acme')`."""
 
     framework: str
     id: str | None
     key: str | None
     name: str
     call: str
+    retries: int
 
 
 class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -205,8 +206,10 @@ class JobRoutes:
         return Response(ScheduleDeleted(deleted))
 
 
-def task_in(body: bytes, headers: dict[str, str], enqueued_at: float) -> FrameworkTask | None:
-    task = decode(body, headers, enqueued_at)
+def task_in(
+    body: bytes, headers: dict[str, str], enqueued_at: float, key: str | None
+) -> FrameworkTask | None:
+    task = decode(body, headers, enqueued_at, key)
     return None if task is None else FrameworkTask(*task)
 
 
@@ -249,7 +252,7 @@ def _shown(schedule: Schedule) -> StoredSchedule:
     fields = schedule._asdict()
     if schedule.last_run:
         fields["last_run"] = ScheduleRun(*schedule.last_run)
-    if task := task_in(schedule.body, {}, 0):
+    if task := task_in(schedule.body, {}, 0, None):
         fields["task"] = msgspec.structs.replace(task, id=None)  # Each run has its own.
     try:
         fields["body"] = schedule.body.decode()

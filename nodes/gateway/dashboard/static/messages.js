@@ -52,7 +52,8 @@ const ID = ui.text("Id", (message) => open(message.id, message));
 const BODY = ui.text("Body", preview);
 const DUE = ui.field("Due", "due_at", ui.moment);
 const ENQUEUED = ui.field("Enqueued", "enqueued_at", time);
-const ATTEMPTS = [ui.field("Deliveries", "deliveries"), ui.text("Last failure", lastFailure)];
+const deliveries = ({ deliveries, task }) => [number(deliveries), task?.retries > 0 && h("small", `retry ${task.retries}`)];
+const ATTEMPTS = [ui.figure("Deliveries", deliveries), ui.text("Last failure", lastFailure)];
 const COLUMNS = [ID, BODY, ENQUEUED, ...ATTEMPTS];
 
 function rows(columns, page, buttons, empty) {

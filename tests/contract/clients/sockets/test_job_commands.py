@@ -185,7 +185,7 @@ def test_the_listings_show_a_task_in_place_of_its_envelope(run, queue):
     call = {"actor_name": "sync_crm", "args": ["acme"], "kwargs": {}, "message_id": "task-1"}
     message_id = queue.put(json.dumps({**call, "options": {"coterie_key": "k"}}).encode())
     task = {"framework": "dramatiq", "id": "task-1", "key": "k", "name": "sync_crm"}
-    assert run("peek", "--json")[0]["task"] == {**task, "call": "sync_crm('acme')"}
+    assert run("peek", "--json")[0]["task"] == {**task, "call": "sync_crm('acme')", "retries": 0}
     queue.get(timeout=5).nack(3_600, reason="KeyError: 'acme'")
     for line in (["find", message_id], ["delayed"], ["peek", "--retrying"]):
         assert {"task-1", "k", "sync_crm('acme')", "KeyError:"} <= set(run(*line).split())
