@@ -85,6 +85,11 @@ class GroupBacklog(NamedTuple):
     - `oldest`: The seconds for which the first of the `waiting` jobs has been ready.
     - `limit`: The setting that holds them back: "group_concurrency", "group_rate" or "group_order".
       It is None if they wait like any other job, for a worker or the queue's `max_rate`.
+
+    ```python
+    for group in queue.groups(3):
+        print(group.name, group.waiting)
+    ```
     """
 
     name: str

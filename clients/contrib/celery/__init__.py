@@ -1,8 +1,10 @@
 # mypy: disable-error-code="import-untyped"
 """Celery on coterie. Importing this package registers `coterie://` broker and backend URLs."""
 
+import contextlib
 import functools
 import logging
+from collections.abc import Iterator
 from typing import Any
 
 from celery.app import utils
@@ -55,17 +57,31 @@ def _optional_hello(send_hello: Any) -> Any:
     return send
 
 
-def _prepare_worker(sender: Any, **_: object) -> None:
+@contextlib.contextmanager
+def _ending_the_worker() -> Iterator[None]:
     try:
-        _install(sender)
+        yield
     except Exception as error:  # Celery would log it, and run the worker all the same.
         raise SystemExit(f"{type(error).__name__}: {error}") from error
 
 
-def _install(worker: Any) -> None:
+@_ending_the_worker()
+def _prepare_late(app: Any) -> None:
+    """Prepare a worker that has loaded this package only as its result backend."""
     from .worker import hooks
 
-    hooks.check(app := worker.app)  # first, because the modules below import private names
+    hooks.check(app)
+
+    from .worker import chord_recovery
+
+    chord_recovery.install(app)
+
+
+@_ending_the_worker()
+def _prepare_worker(sender: Any, **_: object) -> None:
+    from .worker import hooks
+
+    hooks.check(app := sender.app)  # first, because the modules below import private names
 
     from . import retries
     from .broker import bare_names
@@ -75,8 +91,8 @@ def _install(worker: Any) -> None:
     starting.check(app)
     _enable_worker_sync()
     # Each pool process needs a task to run and one to follow. Further ones can arrive late.
-    Fetcher.spare = 1 - 2 / max(2, worker.prefetch_multiplier)
-    retries.install(app, spawns=getattr(worker, "pool_start_method", None) == "spawn")
+    Fetcher.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
+    retries.install(app, spawns=getattr(sender, "pool_start_method", None) == "spawn")
     for feature in (chord_recovery, draining, repeating, revocations, bare_names):
         feature.install(app)
 

@@ -26,6 +26,7 @@ from ....bus.timers import monotonic
 from ...cache.cache import Cache
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .._shared.large_values import check_size
+from . import _prepare_late
 from .cluster import cluster_at, stored_name
 from .deferred import Deferred
 from .migration import deferred_writes
@@ -77,7 +78,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         require_encryption("redis_backend_use_ssl", app.conf.get("redis_backend_use_ssl"), cluster)
         transport_options = app.conf.result_backend_transport_options or {}
         refuse_slips(transport_options)
-        install_late(app)
+        if install_late(app):
+            _prepare_late(app)
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self.failure_expires = (
             self.expires if failure_expires is None else self.prepare_expires(failure_expires)

@@ -293,20 +293,23 @@ def install(app: Any, spawns: bool) -> None:
     _follow_shutdown()
 
 
-def install_late(app: Any) -> None:
+def install_late(app: Any) -> bool:
     """Make a worker wait whose app does not import this package, and so has missed `install`.
 
     Celery loads a result backend at its first use. That is for the banner, before the pool starts.
     With `--quiet` it may be in a pool process, which then learns of no stop, and waits on.
+    Return whether this is such a worker.
     """
     global _stopping
     if not app.use_fast_trace_task:  # Only a worker sets it.
-        return
+        return False
     install_in_pool_process()
-    if _stopping is None:
-        _stopping = mmap.mmap(-1, 1)
-        signals.worker_ready.connect(_add_stop_step)
-        _follow_shutdown()
+    if _stopping is not None:
+        return False
+    _stopping = mmap.mmap(-1, 1)
+    signals.worker_ready.connect(_add_stop_step)
+    _follow_shutdown()
+    return True
 
 
 def _add_stop_step(sender: Any, **_: object) -> None:

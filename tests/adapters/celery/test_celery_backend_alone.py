@@ -58,3 +58,12 @@ def test_a_worker_waits_until_the_cluster_is_back_or_it_is_stopped(tmp_path, com
             else:
                 cluster.restart(0)
                 assert result.get(30) == 42
+
+
+def test_a_worker_refuses_to_start_without_a_hook(tmp_path, cluster):
+    app = APP.format(broker="memory://", backend=url_of(cluster))
+    (tmp_path / "shop.py").write_text(app + "del celery.result.AsyncResult._maybe_set_cache")
+    arguments = ["celery", "-A", "shop", "worker", "-P", "threads"]
+    with process_group(arguments, tmp_path, C_FORCE_ROOT="1") as worker:
+        assert worker.wait(60) != 0
+    assert "_maybe_set_cache" in (tmp_path / "log").read_text()
