@@ -262,10 +262,11 @@ def test_why_shows_failures_as_text_and_discard_deletes_one(invoke, cluster, nam
     hostile, shown = "[red]\x1b]0;x\x07\n\u202e", r"[red]\x1b]0;x\x07\n\u202e"
     with cluster.client(name="[b]mailer") as client:
         jobs = client.queue(name)
-        ids = jobs.put_many([b""] * 3) + jobs.put_many([b""] * 2, group="g\u202e")
+        ids = jobs.put_many([b""] * 3)
         for _ in range(2):
             jobs.get().reject(hostile)
         jobs.get().nack(600, reason=f"OSError: {hostile}")
+        ids += jobs.put_many([b""] * 2, group="g\u202e")  # Earlier, it would have taken turns.
         with jobs.get():
             text = invoke("why", name, "--interval", "0.1").stdout
             report = json.loads(invoke("why", name, "--interval", "0.1", "--json").stdout)
