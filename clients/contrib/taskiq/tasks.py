@@ -36,7 +36,7 @@ def copy_labels_of_shared_tasks() -> None:
 
     @functools.wraps(kicker_of)
     def with_own_labels(task: SharedDecoratedTask[Any, Any]) -> AsyncKicker[Any, Any]:
-        kicker = kicker_of(task)
+        kicker: AsyncKicker[Any, Any] = kicker_of(task)
         kicker.labels = dict(kicker.labels)
         return kicker
 
