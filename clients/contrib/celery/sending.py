@@ -21,6 +21,9 @@ from . import attempts
 from .broker.writes import Duplicate, if_key_exists
 from .results.unrun import end_as_revoked, with_nested
 
+FOLLOWERS = "chain", "chord", "callbacks", "errbacks"
+"""The fields of a task that hold other tasks."""
+
 _twin: ContextVar[tuple[str, str] | None] = ContextVar("twin", default=None)
 """The id of a task that was not stored, and that of the waiting one whose result stands for it."""
 
@@ -33,6 +36,8 @@ def send(
     is_first_protocol = isinstance(body, Mapping)
     fields, canvas = (body, body) if is_first_protocol else (headers, body[2])
     given = _options_of(app, name, options)
+    if not (given or fields.get("retries") or any(map(canvas.get, FOLLOWERS))):
+        return plain(producer, name, message, **options)
     job = JobOptions.read(given)
     if given:
         options = {one: value for one, value in options.items() if one not in given}
@@ -61,9 +66,12 @@ def _options_of(app: Any, name: str, options: Mapping[str, Any]) -> dict[str, An
     As in Celery's routing, a keyword of None is not given.
     """
     task_class: Any = type(app._tasks.get(name))
+    declared, headers = _declared(task_class), options.get("headers") or {}
+    if not (declared or headers or PREFIX in "".join(options)):  # This keeps plain tasks fast.
+        return {}
     return {
         one: value
-        for source in (_declared(task_class), options.get("headers") or {}, options)
+        for source in (declared, headers, options)
         for one, value in source.items()
         if isinstance(one, str)
         and one.startswith(PREFIX)
