@@ -115,7 +115,7 @@ _KEY = Failure(
 _SELECTION = Failure(
     Code.MALFORMED, f"select by either a key or a group, of at most {NAME_MAX} characters"
 )
-_STATE = Failure(Code.MALFORMED, "a state is ready, delayed, retrying or dead")
+_STATE = Failure(Code.MALFORMED, "a state is ready, delayed, retrying, dead or all")
 _RETRY = Failure(Code.MALFORMED, "a retry changes only the body, the headers and the delay")
 _CONCURRENCY = Failure(Code.MALFORMED, "group_concurrency is 1 or more")
 _RATE = Failure(Code.MALFORMED, "a rate is a count for a period, such as 20/s or 100/15m")
@@ -339,6 +339,8 @@ def _peek(operation: Peek) -> Failure | None:
 def _peek_matches(query: PeekMatches) -> Failure | None:
     if min(query.count, query.after, query.after_due_us) < 0:
         return _COUNT
+    if query.state == "all":
+        return _SELECTION if query.key or query.group else _queue(query)
     if query.state not in ("ready", "delayed", "retrying", "dead"):
         return _STATE
     return _selection(query) if query.key or query.group else _SELECTION

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -87,6 +88,18 @@ class Lane:
         elif (place := bisect_right(self.sealed, message, key=_first) - 1) >= 0:
             return (found := self.sealed[place].around(priority, message)) and found[0]
         return None
+
+    def records_above(self, priority: int, after: int) -> Iterator[Record]:
+        """Yield the messages with higher ids as records, and leave them here."""
+        start = max(0, bisect_right(self.sealed, after, key=_first) - 1)
+        for sealed in islice(self.sealed, start, None):
+            yield from sealed.records_above(priority, after)
+        if self.batches:
+            after = max(after, self.batches[0].first + self.taken - 1)
+        start = max(0, bisect_right(self.batches, after, key=_first) - 1)
+        for batch in islice(self.batches, start, None):
+            for offset in range(max(0, after + 1 - batch.first), len(batch.rows)):
+                yield Record(batch.first + offset, batch.rows[offset], batch.at_us)
 
     def remove(self, record: Record, usage: Usage) -> None:
         """Remove a message that `find` has returned. A sealed one keeps its place in its file."""
@@ -200,6 +213,11 @@ class Fresh:
         """Return a message as a record, and leave it here."""
         found = (lane.find(FIRST_PRIORITY - level, message) for level, lane in self.lanes.items())
         return next(filter(None, found), None)
+
+    def lanes_above(self, after: int) -> list[Iterator[Record]]:
+        """For each priority, the messages with higher ids, in the order of their ids."""
+        lanes = self.lanes.items()
+        return [lane.records_above(FIRST_PRIORITY - level, after) for level, lane in lanes]
 
     def remove(self, record: Record, usage: Usage) -> None:
         """Remove a message that `find` has returned."""

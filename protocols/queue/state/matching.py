@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from heapq import merge, nsmallest
 from itertools import islice
+from operator import attrgetter
 
 from ...plugin import Moment
 from ..messages import Peek, PeekMatches
@@ -25,8 +26,7 @@ def found(store: MessageStore, query: Peek, moment: Moment) -> tuple[list[Record
 
     def matches(record: Record) -> bool:
         has_started = record.has_failed and is_named and not query.started
-        is_kept = record.id in store.leased or record.id in store.dead
-        return not has_started and (is_kept or not record.is_overdue(moment))
+        return not has_started and _is_present(store, record, moment)
 
     scanned = list(islice(ids, SCANNED_MAX))
     records = list(islice(filter(matches, _records(store, scanned, query.group)), 1))
@@ -37,6 +37,10 @@ def listed(
     store: MessageStore, query: PeekMatches, moment: Moment, count: int
 ) -> tuple[list[Record], int]:
     """Return up to `count` messages of the listing."""
+    if query.state == "all":
+        every = list(islice(_by_id(store, query.after, count), count))
+        present = [record for record in every if _is_present(store, record, moment)]
+        return present, every[-1].id if every and len(every) == count else 0
     if query.state == "delayed":
         ids, last = _soonest(store, query, count)
         return list(islice(_records(store, ids, query.group), count)), last
@@ -53,6 +57,19 @@ def listed(
         records = (record for record in records if not record.is_overdue(moment))
     page = list(islice(records, count))
     return page, scanned[-1] if len(scanned) == SCANNED_MAX and len(page) < count else 0
+
+
+def _is_present(store: MessageStore, record: Record, moment: Moment) -> bool:
+    """A waiting message is gone once its ttl has ended, even before it is deleted."""
+    return record.id in store.leased or record.id in store.dead or not record.is_overdue(moment)
+
+
+def _by_id(store: MessageStore, after: int, count: int) -> Iterator[Record]:
+    """Yield at least the next `count` messages. A message keeps its id in every state, so a reader
+    that goes on after the last id misses none."""
+    leased = map(store.leased.__getitem__, nsmallest(count, filter(after.__lt__, store.leased)))
+    paged = [one.values_above(after, count) for one in (store.waiting, store.delayed, store.dead)]
+    return merge(leased, *paged, *store.fresh.lanes_above(after), key=attrgetter("id"))
 
 
 def _has_failed(store: MessageStore, message: int) -> bool:

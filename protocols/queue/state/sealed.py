@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -66,11 +66,23 @@ class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
         if later := ([0, 0, after] if after else []) + puts[at + 3 :]:
             head = message + 1 + later[0], at_us + later[1]
             others.append(self._part(place + 1, sizes[place + 1 :], *head, [0, 0, *later[2:]]))
-        row = SealedRow(
+        return Record(message, self._row(priority, sizes, place), at_us), others
+
+    def records_above(self, priority: int, after: int) -> Iterator[Record]:
+        """Yield the messages with higher ids as records."""
+        sizes, puts = _decode(self.index)
+        first, at_us, skipped = self.first, self.at_us, 0
+        for at in range(0, len(puts), 3):
+            first, at_us, length = first + puts[at], at_us + puts[at + 1], puts[at + 2]
+            for offset in range(max(0, after + 1 - first), length):
+                yield Record(first + offset, self._row(priority, sizes, skipped + offset), at_us)
+            first, skipped = first + length, skipped + length
+
+    def _row(self, priority: int, sizes: list[int], place: int) -> SealedRow:
+        return SealedRow(
             b"", priority=priority, file=self.file, block=self.block,
             position=self.position + place, size=sizes[place],
         )  # fmt: skip
-        return Record(message, row, at_us), others
 
     def _part(
         self, skipped: int, sizes: list[int], first: int, at_us: int, puts: list[int]

@@ -15,6 +15,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from heapq import merge, nsmallest
 from itertools import chain, islice, repeat
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -163,6 +164,12 @@ class PagedMap(Mapping[int, V]):
         values = list(_VIEWS.values(self._recent))
         recent = zip(keys, values, strict=True)
         return chain(self._read(self._pages.copy(), self._loose.copy()), recent)
+
+    def values_above(self, key: int, count: int) -> Iterator[V]:
+        """Yield the values of the next `count` keys, in the order of the keys."""
+        paged = (one for one, _ in self._index.starting_at(key + 1))
+        recent = nsmallest(count, filter(key.__lt__, _VIEWS.keys(self._recent)))
+        return map(self.__getitem__, islice(merge(paged, recent), count))
 
     def latest_first(self, skip: int) -> Iterator[V]:
         yield from islice(reversed(_VIEWS.values(self._recent)), skip, None)
