@@ -35,23 +35,27 @@ if TYPE_CHECKING:
     from ..queues.schedules import Schedule
     from ..queues.views import PeekedMessage
 
+task_option = click.option("--task", help="Select a framework's task by its id or key.")
+
 
 @click.command()
 @endpoints_option
 @click.argument("name")
 @click.argument("id", required=False)
 @selection_options
+@task_option
 @click.option("--started", is_flag=True, help="Also find one whose delivery has begun.")
 @json_option("Print a JSON object.")
 def find(name: str, id: str | None, started: bool, as_json: bool, **which: Any) -> None:
     """Show the message ID of the queue NAME, in any state. Exits 1 if there is none.
 
     In place of ID, --key or --group shows their newest message that waits for its first delivery.
+    --task shows a task of Celery, Dramatiq, taskiq or django.tasks, in any state.
     """
     _check_selection("the message's ID", id is not None, **which)
     with existing(name) as queue:
         found = queue.find(id, started=started, **which)
-    if found is None and id is None and not started:
+    if found is None and id is None and which["task"] is None and not started:
         by = "group" if which["key"] is None else "key"
         raise Failed(f"no message waits for this {by}; --started also finds one that has begun")
     if found is None:
@@ -89,12 +93,13 @@ def delayed(name: str, count: int, as_json: bool, **which: Any) -> None:
 @click.argument("name")
 @click.argument("ids", nargs=-1)
 @selection_options
+@task_option
 @click.option("--running", is_flag=True, help="Also those that workers have. They never rerun.")
 def cancel(name: str, ids: tuple[str, ...], running: bool, **which: Any) -> None:
     """Delete the ready or delayed messages IDS of the queue NAME and print their count.
 
-    In place of IDS, give --key or --group. If one of IDS is neither ready nor delayed, the command
-    deletes the others and exits 1.
+    In place of IDS, give --key, --group or --task. If one of IDS is neither ready nor delayed, the
+    command deletes the others and exits 1.
     """
     _check_selection("the messages' IDS", bool(ids), **which)
     with existing(name) as queue:
@@ -108,6 +113,7 @@ def cancel(name: str, ids: tuple[str, ...], running: bool, **which: Any) -> None
 @click.argument("name")
 @click.argument("ids", nargs=-1)
 @selection_options
+@task_option
 @click.option("--delay", type=Seconds(), metavar="S", help="Deliver S seconds from now.")
 @at_option
 def reschedule(
@@ -115,8 +121,8 @@ def reschedule(
 ) -> None:
     """Give the ready or delayed messages IDS of the queue NAME a new time, and print their count.
 
-    In place of IDS, give --key or --group. If one of IDS is neither ready nor delayed, or would
-    expire before the new delay ends, the command moves the others and exits 1.
+    In place of IDS, give --key, --group or --task. If one of IDS is neither ready nor delayed, or
+    would expire before the new delay ends, the command moves the others and exits 1.
     """
     _check_selection("the messages' IDS", bool(ids), **which)
     if (delay is None) == (at is None):
@@ -126,9 +132,9 @@ def reschedule(
     _echo_count(count, ids, "a worker has it, it is dead or gone, or its ttl would end first")
 
 
-def _check_selection(ids: str, has_ids: bool, key: str | None, group: str | None) -> None:
-    if has_ids + (key is not None) + (group is not None) != 1:
-        raise WrongUsage(f"give either {ids}, or --key, or --group")
+def _check_selection(ids: str, has_ids: bool, **which: str | None) -> None:
+    if has_ids + sum(one is not None for one in which.values()) != 1:
+        raise WrongUsage(f"give either {ids}, or --key, or --group, or --task")
 
 
 def _echo_count(count: int, ids: tuple[str, ...], causes: str) -> None:

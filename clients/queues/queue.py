@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import datetime, tzinfo
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar, Unpack, cast
+from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
@@ -110,6 +110,7 @@ from .requests import (
 from .schedules import Schedule, describe_schedule, describe_schedules, schedule_row
 from .selection import parse_after, parse_id, selection
 from .sharing import join_put, leave_put
+from .tasks.search import TaskSearch
 from .views import GroupBacklog, PeekedMessage, group_backlog, peeked, stats_dict
 
 PEEK_MAX, PEEK_BYTES = 1_000, 1 << 20
@@ -122,6 +123,7 @@ NOT_A_CAUSE = (
 )
 
 
+Edit: TypeAlias = CancelMessages | RescheduleMessages
 P = ParamSpec("P")
 Q = TypeVar("Q", "Queue", "AsyncQueue")
 
@@ -507,6 +509,7 @@ class AsyncQueue(Named):
         *,
         key: str | None = None,
         group: str | None = None,
+        task: str | None = None,
         started: bool = False,
         before: str | None = None,
     ) -> PeekedMessage | None:
@@ -515,9 +518,17 @@ class AsyncQueue(Named):
         With `key` or `group`, it returns their newest message whose first delivery has not begun.
         With `started`, it returns their newest that is not dead. Pass that message's id as `before`
         to get the next older one.
+
+        `task` is the id or key of a task of Celery, Dramatiq, taskiq or `django.tasks`, as its
+        framework shows it. It finds that task in any state, and may have to read the whole queue.
         """
-        if sum(one is not None for one in (id, key, group)) != 1:
-            raise TypeError("find takes either an id, key= or group=")
+        if sum(one is not None for one in (id, key, group, task)) != 1:
+            raise TypeError("find takes either an id, key= or group=, or else task=")
+        if task is not None:
+            if before is not None:
+                raise TypeError("before= continues the search for a key or group, not for a task")
+            row = await self._search(task).find()
+            return None if row is None else peeked(row, self._loads, self._wall)
         ids, key, group = selection("find", None if id is None else [id], key, group)
         query = Peek(self.name, id=sum(ids), key=key, group=group)
         if not (query.id or key or group):
@@ -555,6 +566,7 @@ class AsyncQueue(Named):
         *,
         key: str | None = None,
         group: str | None = None,
+        task: str | None = None,
         running: bool = False,
     ) -> int:
         """Delete the ready and delayed messages with these ids, this key or this group, and return
@@ -562,10 +574,11 @@ class AsyncQueue(Named):
 
         With `running`, it also counts the messages that workers have. Those never start again, and
         their `cancelled` turns true within a second. An async handler is cancelled.
+
+        `task` selects a framework's task by its id or key, as for `find`.
         """
-        numbers, key, group = selection("cancel", ids, key, group)
-        running = check_flag("running", running)
-        return await self._edit(CancelMessages(self.name, (), key, 0, group, running), numbers)
+        cancel = CancelMessages(self.name, running=check_flag("running", running))
+        return await self._edit("cancel", cancel, ids, key, group, task)
 
     async def reschedule(
         self,
@@ -573,6 +586,7 @@ class AsyncQueue(Named):
         *,
         key: str | None = None,
         group: str | None = None,
+        task: str | None = None,
         delay: Duration | None = None,
         at: datetime | None = None,
     ) -> int:
@@ -581,26 +595,54 @@ class AsyncQueue(Named):
 
         A message keeps its id. One whose `ttl` would end first stays as it is, and is not counted.
         """
-        numbers, key, group = selection("reschedule", ids, key, group)
-        move = RescheduleMessages(self.name, key=key, group=group)
-        if delay is not None and at is None:
-            move = replace(move, delay_us=round(check_delay("delay", delay) * 1e6))
-        elif at is not None and delay is None:
-            move = replace(move, at_us=unix_time_us(at, self._wall.time_ns() // 1_000))
-        else:
-            raise TypeError("reschedule takes either delay= or at=")
-        return await self._edit(move, numbers)
+        return await self._edit("reschedule", self._move(delay, at), ids, key, group, task)
 
-    async def _edit(self, operation: CancelMessages | RescheduleMessages, ids: list[int]) -> int:
+    def _move(self, delay: Duration | None, at: datetime | None) -> RescheduleMessages:
+        move = RescheduleMessages(self.name)
+        if delay is not None and at is None:
+            return replace(move, delay_us=round(check_delay("delay", delay) * 1e6))
+        if at is not None and delay is None:
+            return replace(move, at_us=unix_time_us(at, self._wall.time_ns() // 1_000))
+        raise TypeError("reschedule takes either delay= or at=")
+
+    async def _edit(
+        self,
+        call: str,
+        edit: Edit,
+        ids: Iterable[str] | None,
+        key: str | None,
+        group: str | None,
+        task: str | None,
+    ) -> int:
+        if sum(one is not None for one in (ids, key, group, task)) != 1:
+            raise TypeError(f"{call} takes either a list of ids, key= or group=, or else task=")
         with Progress("messages") as done:
-            for start in range(0, 1 if operation.key or operation.group else len(ids), CHANGED_MAX):
-                some = replace(operation, ids=tuple(ids[start : start + CHANGED_MAX]))
-                counted = Counted(0, more=True)
-                while counted.more:
-                    step = replace(some, last=counted.last)
-                    counted = await self._request(step, Counted, NOTHING)
-                    done.count += counted.count
+            if task is None:
+                numbers, key, group = selection(call, ids, key, group)
+                if numbers or key or group:
+                    await self._apply_edit(replace(edit, key=key, group=group), numbers, done)
+            else:
+                search = self._search(task)
+                while not search.is_done:
+                    await self._edit_step(edit, search, done)
         return done.count
+
+    async def _edit_step(self, edit: Edit, search: TaskSearch, done: Progress) -> None:
+        await self._apply_edit(edit, [row.id for row in await search.step()], done)
+
+    async def _apply_edit(self, edit: Edit, ids: list[int], done: Progress) -> None:
+        """It sends the edit even without ids. A repeated HTTP request then gets its first count,
+        although its task is gone."""
+        for start in range(0, len(ids) or 1, CHANGED_MAX):
+            some = replace(edit, ids=tuple(ids[start : start + CHANGED_MAX]))
+            counted = Counted(0, more=True)
+            while counted.more:
+                counted = await self._request(replace(some, last=counted.last), Counted, NOTHING)
+                done.count += counted.count
+
+    def _search(self, task: str, after: int = 0) -> TaskSearch:
+        read = partial(self._request, kind=Peeked, missing=Peeked(()))
+        return TaskSearch(self.name, task, read, after)
 
     async def schedule(
         self,

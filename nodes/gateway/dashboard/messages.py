@@ -13,14 +13,14 @@ from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.views import PeekedMessage, peeked
 from ....protocols.queue.messages import LAST_POSITION, Peek, Peeked
 from ..http.errors import HttpError, as_bad_request
-from ..routes.jobs import FrameworkTask, task_in
+from ..routes.jobs import FrameworkTask, search_from, task_in
 from ..routes.locks import operation_number
 from ..routes.queries import Limit, Named
 from .previews import PREVIEW_BYTES, preview
 
 PEEK_MAX = 1_000
 _STATES = ("ready", "dead", "retrying", "delayed")
-_NAMES = ("id", "key", "group")
+_NAMES = ("id", "key", "group", "task")
 
 
 class MessageQuery(Named):
@@ -37,6 +37,7 @@ class MessageQuery(Named):
     started: bool = False
     group: str | UnsetType = UNSET
     ready: bool = False
+    task: str | UnsetType = UNSET
 
 
 class MessageFailure(msgspec.Struct):
@@ -76,7 +77,8 @@ class MessageRow(msgspec.Struct):
 
 class MessagePage(msgspec.Struct):
     """`offset` and `more` cover only 1,000 messages, or 1 MiB. If further dead letters, delayed
-    messages or those of a key or group follow the page, `next` is the `after` that lists them."""
+    messages or those of a key or group follow the page, `next` is the `after` that lists them.
+    The search for a task may have a `next` and no items."""
 
     items: list[MessageRow]
     more: bool
@@ -86,6 +88,8 @@ class MessagePage(msgspec.Struct):
 async def read_messages(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
     """Return the page that the query asks for. Raises `HttpError` if it contradicts itself."""
     _check(query)
+    if isinstance(query.task, str):
+        return await _tasks(queue, query, query.task)
     if query.id is not UNSET or query.started or (query.key is not UNSET and not _state(query)):
         return await _one(queue, query)
     if query.key is not UNSET or query.group is not UNSET:
@@ -107,10 +111,11 @@ def _state(query: MessageQuery) -> str:
 def _check(query: MessageQuery) -> None:
     states = [name for name in (*_STATES, "started") if getattr(query, name)]
     names = [name for name in _NAMES if getattr(query, name) is not UNSET]
-    is_selected = "group" in names or bool("key" in names and _state(query))
+    is_selected = "group" in names or "task" in names or bool("key" in names and _state(query))
+    in_any_state = [name for name in names if name in ("id", "task")]
     if query.started and not {"key", "group"}.intersection(names):
         problem = "`started` widens the search for a key or a group; add `key`"
-    elif len(both := max(names, states + ["id"] * ("id" in names), key=len)) > 1:
+    elif len(both := max(names, states + in_any_state, key=len)) > 1:
         problem = f"give either `{both[0]}` or `{both[1]}`, not both"
     elif query.after is not UNSET and not (query.dead or query.delayed or is_selected):
         problem = "`after` continues a listing; add `dead=true` or `delayed=true`"
@@ -134,6 +139,18 @@ async def _one(queue: AsyncQueue, query: MessageQuery) -> MessagePage:
         with as_bad_request():
             found = await queue.find(key=key, group=group, started=query.started)
     return _page([found] if found else [], query)
+
+
+async def _tasks(queue: AsyncQueue, query: MessageQuery, task: str) -> MessagePage:
+    """Search one step far, so that the request is bounded."""
+    with as_bad_request():
+        search = search_from(queue, task, query.after if isinstance(query.after, str) else None)
+    page = _page([peeked(row, None, queue._wall) for row in await search.step()], query)
+    if page.more:
+        page.next = page.items[-1].id
+    elif not search.is_done:
+        page.more, page.next = True, str(search.after)
+    return page
 
 
 async def _matches(queue: AsyncQueue, query: MessageQuery) -> MessagePage:

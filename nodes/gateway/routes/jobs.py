@@ -8,12 +8,20 @@ from typing import Annotated, Any
 
 import msgspec
 
+from ....clients.progress import Progress
 from ....clients.queues.keyed import KeyedQueue
-from ....clients.queues.queue import AsyncQueue
+from ....clients.queues.queue import AsyncQueue, Edit
 from ....clients.queues.schedules import Schedule, describe_schedules
 from ....clients.queues.tasks.envelopes import decode
+from ....clients.queues.tasks.search import TaskSearch
 from ....protocols.queue.bounds import EVERY_MIN_US, LATER_MAX_US
-from ....protocols.queue.messages import SCHEDULE_HEADER, ListSchedules, Row, ScheduleList
+from ....protocols.queue.messages import (
+    SCHEDULE_HEADER,
+    CancelMessages,
+    ListSchedules,
+    Row,
+    ScheduleList,
+)
 from ..cluster import Cluster
 from ..http.errors import HttpError, as_bad_request
 from ..http.idempotency import digest_of
@@ -21,7 +29,7 @@ from ..http.openapi import query
 from ..http.routing import Request, Response, route
 from .batches import text_or_binary
 from .locks import operation_number
-from .queries import NAME, Affected, name_in_query
+from .queries import NAME, name_in_query
 from .queue_batches import Label, Priority, Ttl
 from .queues import AT, DELAY_MAX_S, require_queue, time_in_query
 
@@ -32,6 +40,8 @@ SELECTION = (
     query("id", "the ids of the messages, separated by commas"),
     query("key", "in place of `id`, the key of the messages", **_LABEL),
     query("group", "in place of `id`, the group of the messages", **_LABEL),
+    query("task", "in place of `id`, a framework's id or key of a task", minLength=1),
+    query("after", "with `task`, the `next` of the previous response", pattern="^[0-9]{1,18}$"),
 )
 DELAY = query(
     "delay", "seconds from now until the messages are due",
@@ -58,6 +68,14 @@ class FrameworkTask(msgspec.Struct):
     name: str
     call: str
     retries: int
+
+
+class Changed(msgspec.Struct, omit_defaults=True):
+    """The number of messages that were changed. If the search for a `task` has not reached the end
+    of the queue, `next` is the `after` with which it goes on."""
+
+    count: int
+    next: str | None = None
 
 
 class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -128,19 +146,15 @@ class JobRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    @route("POST /api/queue/cancel", Affected, NAME, *SELECTION, RUNNING, errors=ERRORS)
+    @route("POST /api/queue/cancel", Changed, NAME, *SELECTION, RUNNING, errors=ERRORS)
     async def cancel(self, request: Request) -> Response:
         """Delete ready or delayed messages. One that is counted never starts."""
         queue = self._cluster.queue(name_in_query(request), request)
         if (running := request.query.get("running", "false")) not in ("true", "false"):
             raise HttpError(400, "BadRequest", "running must be true or false")
-        with as_bad_request():
-            count = await queue.cancel(**_selection(request), running=running == "true")
-        if not count:
-            await require_queue(queue)
-        return Response(Affected(count))
+        return await _edit(queue, CancelMessages(queue.name, running=running == "true"), request)
 
-    @route("POST /api/queue/reschedule", Affected, NAME, *SELECTION, DELAY, AT, errors=ERRORS)
+    @route("POST /api/queue/reschedule", Changed, NAME, *SELECTION, DELAY, AT, errors=ERRORS)
     async def reschedule(self, request: Request) -> Response:
         """Give ready or delayed messages a new delay or time. With 0, they are ready at once."""
         queue = self._cluster.queue(name_in_query(request), request)
@@ -149,11 +163,8 @@ class JobRoutes:
         if delay is not None and "at" in request.query:
             raise HttpError(400, "BadRequest", "give either the query parameter `delay` or `at`")
         with as_bad_request():
-            at = time_in_query(request)
-            count = await queue.reschedule(**_selection(request), delay=delay, at=at)
-        if not count:
-            await require_queue(queue)
-        return Response(Affected(count))
+            move = queue._move(delay, time_in_query(request))
+        return await _edit(queue, move, request)
 
     @route(
         "POST /api/queue/schedule",
@@ -226,16 +237,36 @@ async def _row_of(queue: AsyncQueue, schedule: str) -> Row:
             raise HttpError(404, "NotFound", f"there is no schedule {schedule!r}; check the name")
 
 
-def _selection(request: Request) -> dict[str, Any]:
-    """The argument by which the query selects its messages."""
-    given = {name: request.query[name] for name in ("id", "key", "group") if name in request.query}
-    if len(given) != 1:
-        raise HttpError(
-            400, "BadRequest", "give either the query parameter `id` or `key`, or `group`"
-        )
-    if "id" not in given:
-        return given
-    return {"ids": [str(operation_number(one, "message id")) for one in given["id"].split(",")]}
+async def _edit(queue: AsyncQueue, edit: Edit, request: Request) -> Response:
+    """Change the messages that the query selects. For a task, search only one step far."""
+    ids, key, group, task = given = list(map(request.query.get, ("id", "key", "group", "task")))
+    if sum(one is not None for one in given) != 1:
+        problem = "give either the query parameter `id` or `key`, or `group` or `task`"
+        raise HttpError(400, "BadRequest", problem)
+    after = request.query.get("after")
+    if after is not None and task is None:
+        raise HttpError(400, "BadRequest", "`after` continues the search for a `task`")
+    with as_bad_request():
+        if task is None:
+            changed = Changed(await queue._edit("a change", edit, _ids(ids), key, group, None))
+        else:
+            search = search_from(queue, task, after)
+            with Progress("messages") as done:
+                await queue._edit_step(edit, search, done)
+            changed = Changed(done.count, None if search.is_done else str(search.after))
+    if not changed.count:
+        await require_queue(queue)
+    return Response(changed)
+
+
+def search_from(queue: AsyncQueue, task: str, after: str | None) -> TaskSearch:
+    return queue._search(task, 0 if after is None else operation_number(after, "value of `after`"))
+
+
+def _ids(text: str | None) -> list[str] | None:
+    if text is None:
+        return None
+    return [str(operation_number(one, "message id")) for one in text.split(",")]
 
 
 def _schedule_name(request: Request) -> str:

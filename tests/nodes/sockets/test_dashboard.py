@@ -234,6 +234,11 @@ def test_a_read_only_user_cannot_purge(page, visit, client, http):
     for path in ("/api/queue/redrive", "/api/queue/discard"):
         assert http("POST", path, user="viewer", name="open", id=1).status == 403
     assert not page.control("Cancel job").is_enabled()
+    task = {"name": "open", "task": "a-1"}
+    assert http("GET", "/api/queue/messages", user="viewer", **task).status == 200
+    assert http("GET", "/api/queue/messages", user="writer", **task).status == 403
+    assert http("POST", "/api/queue/cancel", user="viewer", **task).status == 403
+    assert http("POST", "/api/queue/reschedule", user="viewer", delay=0, **task).status == 403
     assert http("GET", "/api/queue/why", user="writer", name="open").status == 403
     assert client.queue("open").stats()["ready"] == 1
 

@@ -75,7 +75,7 @@ def test_a_job_is_found_by_id_or_key_in_any_state(page, visit, client):
     page.shows("no such order", ".found")
     assert page.text(".found .badge") == "dead"
     visit("queue", name=queue.name, find="other")
-    page.shows("No job has this id or key", ".found")
+    page.shows("No job or task has this id or key", ".found")
     visit("queue", name=queue.name)
     page.wait(lambda: not page.text(".found"), "page without a search")
     page.type("/" + MARKUP)

@@ -81,7 +81,7 @@ export async function queue({ name = "", find = "" }, user) {
       .map((list) => list(stats, buttons)),
   ]);
   const content = [
-    ui.heading(name, state(report), ui.input("find", find, "Find an id, a key or a group"), buttons.ofQueue),
+    ui.heading(name, state(report), ui.input("find", find, "Find a job, a task or a group"), buttons.ofQueue),
     found,
     verdict(report),
     ui.tiles(
