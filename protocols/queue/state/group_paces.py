@@ -9,7 +9,7 @@ Each group keeps the time of its last lease, and not that of its next. So a new 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...common.sorted_keys import SortedKeys
 from .deadlines import Deadlines
@@ -51,7 +51,7 @@ class GroupPaces:
         self.interval_ns = 0
         self.groups: dict[str, Paced] = {}
         self.throttled: dict[str, None] = {}
-        self._by_time = (SortedKeys[tuple[int, str]](), SortedKeys[tuple[int, str]]())
+        self._by_time: tuple[SortedKeys[Any], ...] = (SortedKeys(), SortedKeys())
         """The planned time and the name of the free groups, and of the throttled ones."""
         self._number = number
         self._index = index

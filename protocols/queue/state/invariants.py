@@ -173,8 +173,9 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
 
 def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
-    for container in (*store.packable, store.groups):
+    for container in store.packable:
         container.recount(usage)
+    store.groups.recount(usage)
     live = chain(store.waiting.values(), store.delayed.values(), store.leased.values())
     store.names.recount(usage, live)
     store.dead_names.recount(usage, store.dead.values())

@@ -697,8 +697,9 @@ class MessageStore:
 
     def pack(self, sealed: int = 0) -> None:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
-        for container in (*self.packable, self.causes.dead):
+        for container in self.packable:
             container.pack(sealed)
+        self.causes.dead.pack(sealed)
         self.names.keys.pack()
         self.dead_names.keys.pack()
         self.trim()
@@ -709,7 +710,9 @@ class MessageStore:
         return self.waiting, self.delayed, self.dead, self.notes, self.cancelled
 
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
-        for container in (self.leased, *self.packable):
+        if message in self.leased:
+            return self.leased
+        for container in self.packable:
             if message in container:
                 return container
         return None
@@ -813,5 +816,6 @@ class MessageStore:
                 yield from enumerate(batch.rows, batch.first)
 
     def records(self) -> Iterator[Record]:
-        for container in (self.leased, *self.packable):
+        yield from self.leased.values()
+        for container in self.packable:
             yield from container.values()
