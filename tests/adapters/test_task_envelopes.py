@@ -132,8 +132,9 @@ def test_a_periodic_task_has_the_id_of_its_run():
     from coterie.clients.contrib.django_tasks import ids
 
     headers = {"coterie-schedule": "default:nightly"}
-    run = ids.id_of_run("default", "default:nightly", 1.5)
-    assert {decode(body, headers, 1.5).id for body in bodies} == {run}
+    [run] = {decode(body, headers, 1.5).id for body in bodies}
+    assert ids.queue_tag_in(run) == ids.queue_tag("default") and not ids.has_key(run)
+    assert run != decode(bodies[0], headers, 2.5).id
     retried = django_body(times={"enqueued_at": "2030-01-01T00:00:00"})
     assert decode(retried, headers, 9.5).id == "id-1"
 

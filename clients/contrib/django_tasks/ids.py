@@ -40,12 +40,6 @@ def names_database(subject: str, database: str) -> bool:
     return subject[3:7] == digest(database, 4)
 
 
-def id_of_run(queue_name: str, schedule: str, due_at: float) -> str:
-    """The id of a periodic task's run, which is the same in each delivery."""
-    text = digest(f"{schedule}\0{due_at!r}", 28)
-    return _join(text[:12], 0, queue_name, text[12:])
-
-
 def _join(first: str, flags: int, queue_name: str, last: str) -> str:
     return f"{first}{_LOCATES | flags:x}{queue_tag(queue_name)}{last}"
 

@@ -13,11 +13,13 @@ from django import db  # type: ignore[import-untyped]
 
 from ...errors import CoterieError, Empty, StaleLease
 from ...queues.consumer import Consumer
-from .._shared.workers.jobs import Source, describe
+from .._shared.workers.jobs import Source
+from .._shared.workers.upkeep import Upkeep
 from .._shared.workers.waiting import OUTAGE_ERRORS, WORKER, in_thread, logger
+from .cancelled import end_cancelled
 from .options import limits_of
 from .records import COPIES
-from .schedules import RENEW_S, Schedules
+from .schedules import Schedules
 from .selection import Selection
 from .worker import Worker
 
@@ -45,6 +47,7 @@ class Runner:
         self._threads = threads
         self._announce = announce
         self._sources: dict[str, Source] = {}
+        self._upkeeps: list[Upkeep] = []
 
     def serve(self) -> None:
         """Run each queue on threads of its own."""
@@ -52,7 +55,6 @@ class Runner:
         has_ended = threading.Event()
         for database in self._worker.backend.databases.in_use():  # One may hang.
             in_thread(partial(self._send_leftovers, database, has_ended))
-        in_thread(partial(self._keep_schedules, has_ended))
         look_at = 0.0
         try:
             while self._goes_on() and not any(end.done() for end in consumers.values()):
@@ -62,6 +64,8 @@ class Runner:
                 self._worker.is_spent.wait(POLL_S)
         finally:
             has_ended.set()
+            for upkeep in self._upkeeps:
+                upkeep.stop()
             for consumer in consumers:
                 consumer.stop()
             for end in consumers.values():
@@ -102,12 +106,15 @@ class Runner:
 
     def _consume_new_queues(self, consumers: dict[Consumer, Future[None]]) -> None:
         """It waits out no outage, so that the worker can be stopped during one."""
+        backend = self._worker.backend
         try:
             self._selection.discover()
             for source in self._open_new_queues():
                 handle = partial(self._worker.handle, source)
                 consumer = source.queue.consume(handle, concurrency=self._threads)
                 consumers[consumer] = in_thread(consumer.join)
+                end = partial(end_cancelled, backend.store)
+                self._upkeeps.append(Upkeep(backend.site, source.label, self._schedules, end))
         except OUTAGE_ERRORS as error:
             logger.warning("Waiting for the cluster: %s", error)
 
@@ -120,15 +127,6 @@ class Runner:
             with contextlib.suppress(db.Error):
                 db.close_old_connections()  # A task may need this thread's place in a pool.
             has_ended.wait(LOOK_EVERY_S)
-
-    def _keep_schedules(self, has_ended: threading.Event) -> None:
-        while not has_ended.is_set():
-            for name in list(self._selection.names):
-                try:
-                    self._schedules.apply(self._worker.backend.site, name)
-                except Exception as error:
-                    logger.error("The schedules of %r were not updated: %s", name, describe(error))
-            has_ended.wait(RENEW_S)
 
     def _help(self) -> None:
         try:

@@ -13,7 +13,6 @@ from ...queues.views import PeekedMessage
 from .._shared.workers import schedules
 from .._shared.workers.jobs import Put
 from .._shared.workers.schedules import OPTIONS, Entry, run_id
-from .._shared.workers.schedules import RENEW_S as RENEW_S
 from .records import Record, time_text
 
 

@@ -411,6 +411,16 @@ def test_the_result_of_a_cancelled_or_replaced_task_ends(site_on, cluster, cance
     assert site.lines("done") == ["2", "held"]
 
 
+@scenario(**dict.fromkeys(("celery", "dramatiq", "taskiq"), "a cancelled task has a result"))
+def test_a_cancelled_task_leaves_no_record_of_its_attempts(site_on, cluster, client):
+    site = site_on(cluster, processes=1, retry_delay_s=600)
+    site.send("fail", group="acme")
+    with site.worker():
+        site.until(delayed=1, failed=1)
+        assert len(results_of(site, client)) == site.queue.cancel(group="acme") == 1
+        until(lambda: not len(results_of(site, client)), "the record's end")
+
+
 @scenario(
     celery="a chord fails instead, which its own tests check",
     taskiq="its groups are a pipeline's steps, which test_taskiq_pipelines.py checks",
