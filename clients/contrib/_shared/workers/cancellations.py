@@ -17,7 +17,7 @@ from .waiting import OUTAGE_ERRORS, logger
 Cause = Literal["cancelled", "replaced"]
 
 PAUSE_S = 1.0
-PAUSE_PER_QUEUE_S = 0.1
+PAUSE_PER_QUEUE_S = 0.5
 """A worker with many queues asks each less often."""
 
 
