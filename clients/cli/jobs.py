@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from ..queues.schedules import Schedule
     from ..queues.views import PeekedMessage
 
+SELECTORS = ("key", "group", "task", "batch")
+
 task_option = click.option("--task", help="Select a framework's task by its id or key.")
 
 
@@ -94,12 +96,13 @@ def delayed(name: str, count: int, as_json: bool, **which: Any) -> None:
 @click.argument("ids", nargs=-1)
 @selection_options
 @task_option
+@click.option("--batch", help="Select the parts of this batch.")
 @click.option("--running", is_flag=True, help="Also those that workers have. They never rerun.")
 def cancel(name: str, ids: tuple[str, ...], running: bool, **which: Any) -> None:
     """Delete the ready or delayed messages IDS of the queue NAME and print their count.
 
-    In place of IDS, give --key, --group or --task. If one of IDS is neither ready nor delayed, the
-    command deletes the others and exits 1.
+    In place of IDS, give --key, --group, --task or --batch. If one of IDS is neither ready nor
+    delayed, the command deletes the others and exits 1.
     """
     _check_selection("the messages' IDS", bool(ids), **which)
     with existing(name) as queue:
@@ -134,7 +137,10 @@ def reschedule(
 
 def _check_selection(ids: str, has_ids: bool, **which: str | None) -> None:
     if has_ids + sum(one is not None for one in which.values()) != 1:
-        raise WrongUsage(f"give either {ids}, or --key, or --group, or --task")
+        raise WrongUsage(
+            f"give either {ids}, or "
+            + ", or ".join(f"--{one}" for one in SELECTORS if one in which)
+        )
 
 
 def _echo_count(count: int, ids: tuple[str, ...], causes: str) -> None:

@@ -45,6 +45,11 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
         click.echo("\nLargest groups")
         echo_backlogs(report.backlogs)
     _section(
+        "Latest batches",
+        ("BATCH", "PARTS", "STORED", "DONE", "DEAD", "CANCELLED"),
+        [(b.name, b.total, b.stored, b.done, b.dead, b.cancelled) for b in report.batches],
+    )
+    _section(
         "Blocked groups",
         ("GROUP", "WAITING", "BEHIND", "STATE", "AGE", "WORKER"),
         [(g.group, g.waiting, g.head, g.state, duration(g.age), g.worker) for g in report.groups],

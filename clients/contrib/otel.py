@@ -57,7 +57,7 @@ TRANSACTION = {**_named("lock lock_all commit abort"), "__exit__": "end", "__aex
 QUEUE = _named(
     "ack_many join qsize empty full configure pause resume peek dead_letters purge redrive stats "
     "delete retrying dead_causes discard find delayed cancel reschedule schedule schedules "
-    "unschedule groups"
+    "unschedule groups batch"
 )
 CACHE = _named(
     "get get_with_meta get_many set set_many add cas incr touch delete delete_many size clear "
@@ -221,14 +221,15 @@ def _send(method: Method) -> Method:
         timeout: Any,
         atomic: bool,
         options: tuple[Any, ...] = (),
+        *more: Any,
     ) -> Any:
         batch = atomic and not (options and len(rows) == 1)
         with _ending(_messaging_span("send", self.name, SpanKind.PRODUCER)) as span:
             if batch:
                 span.set_attribute("messaging.batch.message_count", len(rows))
             traced = _with_context(rows, span)
-            ids = await method(self, traced, block, timeout, atomic, options)
-            if not batch:
+            ids = await method(self, traced, block, timeout, atomic, options, *more)
+            if ids and not batch:
                 span.set_attribute("messaging.message.id", str(ids[0]))
             return ids
 

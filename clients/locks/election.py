@@ -21,11 +21,11 @@ from ..core.core import Call
 from ..core.policy import LINGER_US
 from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
+from ..runtime.long_polls import long_poll
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .grant import Grant, end, lost_error
 from .holder import Holder, Releaser
-from .long_polls import long_poll
 
 
 class Leader(NamedTuple):

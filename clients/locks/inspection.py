@@ -23,7 +23,7 @@ from ..core.core import Call
 from ..core.policy import LINGER_US
 from ..errors import expect
 from ..runtime.channel import Channel
-from .long_polls import long_poll
+from ..runtime.long_polls import long_poll
 
 T = TypeVar("T")
 FORCED_MAX = 1_000

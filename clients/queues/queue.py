@@ -6,7 +6,7 @@ interrupted receive gives back whatever it leased.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import datetime, tzinfo
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, cast
@@ -85,7 +85,8 @@ from ..errors import Full, Timeout, TooLarge, expect, result_of, unexpected
 from ..progress import Progress
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
-from ..runtime.sync_api import blocking
+from ..runtime.sync_api import BlockingIterator, blocking
+from .batches import BatchStatus, BatchWatcher, put_batch, read_batch
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
@@ -98,6 +99,7 @@ from .requests import (
     check_one_body,
     due_at,
     field_of,
+    identifier,
     library_declaration,
     make_receiver,
     make_row,
@@ -290,6 +292,8 @@ class AsyncQueue(Named):
         bodies: Iterable[Any],
         *,
         keys: Iterable[str | None] | None = None,
+        batch: str | None = None,
+        then: Any = None,
         **same: Unpack[PutOptions],
     ) -> list[str]:
         """Enqueue all of the messages or none, and return their ids.
@@ -297,8 +301,11 @@ class AsyncQueue(Named):
         `keys` has a key, or None, for each body. The other options of `put` apply to each. A
         `dedup_id` with several bodies raises ValueError. Raises `TooLarge` above 10,000 messages or
         4 MiB.
+
+        With `batch`, the messages are the parts of a batch of that name, and the queue puts the
+        body `then` once when all have ended. Up to a million parts are stored in steps, so repeat
+        the call if it fails. No part is stored twice. Parts take no `keys`.
         """
-        block, timeout = same.pop("block", True), same.pop("timeout", None)
         if_exists = same.pop("if_exists", "keep")
         if same.pop("key", None) is not None:
             raise ValueError("a key identifies one message; pass keys=, with one for each body")
@@ -307,6 +314,13 @@ class AsyncQueue(Named):
             if isinstance(bodies, Mapping):
                 raise TypeError("put_many takes a list of bodies; use put for a single one")
             bodies = map(self._encode, bodies)
+        if batch is not None:
+            if keys is not None or if_exists != "keep":
+                raise ValueError("the parts of a batch take no keys; its name identifies them")
+            return list(map(str, await put_batch(self, batch, bodies, then, dict(same))))
+        if then is not None:
+            raise ValueError("then= needs batch=, a name by which the call can be repeated")
+        block, timeout = same.pop("block", True), same.pop("timeout", None)
         rows = make_rows(bodies, dict(same), self._wall)
         options = options_of_many(len(rows), keys, if_exists, same.get("at") is not None)
         ids = await self._put(rows, block, timeout, True, options)
@@ -567,6 +581,7 @@ class AsyncQueue(Named):
         key: str | None = None,
         group: str | None = None,
         task: str | None = None,
+        batch: str | None = None,
         running: bool = False,
     ) -> int:
         """Delete the ready and delayed messages with these ids, this key or this group, and return
@@ -575,10 +590,28 @@ class AsyncQueue(Named):
         With `running`, it also counts the messages that workers have. Those never start again, and
         their `cancelled` turns true within a second. An async handler is cancelled.
 
-        `task` selects a framework's task by its id or key, as for `find`.
+        `task` selects a framework's task by its id or key, as for `find`. `batch` selects the parts
+        of a batch, also those that are not yet stored. Its `then` is still put.
         """
         cancel = CancelMessages(self.name, running=check_flag("running", running))
-        return await self._edit("cancel", cancel, ids, key, group, task)
+        if batch is None:
+            return await self._edit("cancel", cancel, ids, key, group, task)
+        if any(one is not None for one in (ids, key, group, task)):
+            raise TypeError("cancel takes batch= alone, without ids, key=, group= or task=")
+        with Progress("messages") as done:
+            await self._apply_edit(replace(cancel, batch=identifier("batch", batch)), [], done)
+        return done.count
+
+    async def batch(self, name: str) -> BatchStatus | None:
+        """Return the counts of a batch, or None. A finished batch is remembered for a day."""
+        return await read_batch(self, name)
+
+    def watch_batch(self, name: str) -> AsyncIterator[BatchStatus]:
+        """Iterate over the counts of a batch: the present ones, and the newest after each change.
+
+        It ends with those of the finished batch. Raises KeyError if the queue has no such batch.
+        """
+        return BatchWatcher(self, name)
 
     async def reschedule(
         self,
@@ -964,6 +997,7 @@ class AsyncQueue(Named):
         timeout: Duration | None,
         atomic: bool,
         options: tuple[RowOptions, ...] = (),
+        part_of: tuple[str, int] | None = None,
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
         driver = self._channel.driver
@@ -985,6 +1019,7 @@ class AsyncQueue(Named):
                 deadline=None if limit is None or not block else self._now() + limit,
                 atomic=atomic,
                 options=dict(enumerate(options)) if options else {},
+                part_of=part_of,
             )
             result = await self._channel.request(request, True)
         if type(result) is tuple:
@@ -1181,6 +1216,14 @@ class Queue:
             retry_delay=retry_delay,
         )
 
+    def watch_batch(self, name: str) -> Iterator[BatchStatus]:
+        """Iterate over the counts of a batch: the present ones, and the newest after each change.
+
+        It ends with those of the finished batch. Raises KeyError if the queue has no such batch.
+        """
+        return BlockingIterator(self._impl._channel, self._impl.watch_batch(name))
+
+    batch = blocking(AsyncQueue.batch)
     qsize = blocking(AsyncQueue.qsize)
     empty = blocking(AsyncQueue.empty)
     full = blocking(AsyncQueue.full)

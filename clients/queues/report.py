@@ -53,6 +53,18 @@ class Backlog(msgspec.Struct):
     limit: str | None
 
 
+class Batch(msgspec.Struct):
+    """The counts of a batch. `stored` is below `total` until its producer has put every part."""
+
+    name: str
+    total: int
+    stored: int
+    done: int
+    dead: int
+    cancelled: int
+    finished: bool
+
+
 class DeadCause(msgspec.Struct):
     cause: str
     count: int
@@ -70,6 +82,7 @@ class QueueReport(msgspec.Struct):
     dead_causes: list[DeadCause] = []
     outcomes_unknown: bool = False
     backlogs: list[Backlog] = []
+    batches: list[Batch] = []
 
 
 async def read_report(queue: AsyncQueue) -> QueueReport:
@@ -94,6 +107,7 @@ async def read_report(queue: AsyncQueue) -> QueueReport:
         dead_causes=[DeadCause(*pair) for pair in causes.items()],
         outcomes_unknown=bool(activity.stats.outcomes_unknown),
         backlogs=[Backlog(*group_backlog(row)) for row in activity.backlogs],
+        batches=[Batch(row.name, *row.counts) for row in activity.batches],
     )
 
 

@@ -183,13 +183,8 @@ def make_row(
     headers: Mapping[str, str] | None = None,
     wall: WallClock = time,
 ) -> Row:
-    if not isinstance(body, bytes):
-        body = _bytes_of(body)
-    if len(body) > BODY_BYTES_MAX:
-        raise TooLarge(
-            f"the body has {len(body)} bytes; the limit is {BODY_BYTES_MAX}. "
-            "Store it elsewhere and enqueue a reference"
-        )
+    if type(body) is not bytes or len(body) > BODY_BYTES_MAX:
+        body = checked_body(body)
     wall_us = wall.time_ns() // 1000
     plain = ttl is None and dedup_id is None and group is None and headers is None
     if plain and not delay and not priority:
@@ -212,6 +207,16 @@ def make_row(
         _headers_of(headers),
         wall_us,
     )
+
+
+def checked_body(body: object) -> bytes:
+    checked = body if isinstance(body, bytes) else _bytes_of(body)
+    if len(checked) > BODY_BYTES_MAX:
+        raise TooLarge(
+            f"the body has {len(checked)} bytes; the limit is {BODY_BYTES_MAX}. "
+            "Store it elsewhere and enqueue a reference"
+        )
+    return checked
 
 
 def check_delay(what: str, duration: Duration) -> float:

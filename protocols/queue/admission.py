@@ -9,6 +9,7 @@ from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..plugin import Failure
 from .bounds import (
+    BATCH_PARTS_MAX,
     BODY_BYTES_MAX,
     CONSUMER_MAX,
     COUNT_MAX,
@@ -46,9 +47,11 @@ from .messages import (
     Discard,
     FindMessages,
     GetActivity,
+    GetBatch,
     GetStats,
     ListGroups,
     ListSchedules,
+    OpenBatch,
     ParkConsumers,
     Peek,
     PeekMatches,
@@ -109,6 +112,9 @@ _BAD_CONDITION = Failure(
     Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue"
 )
 _TAKE = Failure(Code.MALFORMED, f"take 1 to {STEP} messages; a consumer is from 0 to 2**63 - 1")
+_BATCH = Failure(Code.MALFORMED, f"a batch has a name, and at most {BATCH_PARTS_MAX} parts")
+_THEN = Failure(Code.MALFORMED, "`then` has no delay, ttl or dedup_id, and room for a header")
+_PARTS = Failure(Code.MALFORMED, "the parts of a batch are atomic, and have no key or dedup_id")
 _KEY = Failure(
     Code.MALFORMED, f"a key has at most {NAME_MAX} characters, and each row needs its own options"
 )
@@ -129,6 +135,12 @@ _SCHEDULED_ROW = Failure(
 _COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
+def _are_parts(put: Put) -> bool:
+    """Whether it stores all of its rows or none, so that they get consecutive ids."""
+    has_keys = any(own.key for own in put.row_options())
+    return put.atomic and not has_keys and not any(row.dedup_id for row in put.rows)
+
+
 def estimate_bytes(put: Put) -> Weight | Failure:
     """Validate a put and estimate the bytes of memory it needs."""
     rows = put.rows
@@ -137,6 +149,8 @@ def estimate_bytes(put: Put) -> Weight | Failure:
     if not 1 <= len(rows) <= ROWS_MAX:
         return _NO_ROWS
     total, records = len(rows) * MESSAGE_BYTES, 0
+    if put.batch and not _are_parts(put):
+        return _PARTS
     if put.key or put.options:
         if len(put.row_options()) != len(rows):
             return _KEY
@@ -303,6 +317,16 @@ def _put_schedule(operation: PutSchedule) -> Failure | None:
     return _HEADERS if len(row.headers) == HEADERS_MAX else _queue(operation)  # A run adds one.
 
 
+def _open_batch(operation: OpenBatch) -> Failure | None:
+    name, then = operation.name, operation.then or Row(b"")
+    if not (0 < len(name) <= NAME_MAX and 0 <= operation.total <= BATCH_PARTS_MAX):
+        return _BATCH
+    if then.delay_us or then.ttl_us or then.dedup_id or len(then.headers) >= HEADERS_MAX:
+        return _THEN
+    weight = estimate_bytes(Put(operation.queue, (then,)))
+    return weight if isinstance(weight, Failure) else None
+
+
 def _resolve_by_cause(operation: ResolveByCause) -> Failure | None:
     if operation.above < 0 or any(len(cause) > NAME_MAX for cause in operation.causes):
         return _CAUSES
@@ -362,6 +386,8 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     SettleNamed: _settle,
     Discard: _queue,
     ClaimCancelled: _queue,
+    OpenBatch: _open_batch,
+    GetBatch: _queue,
     CancelMessages: _edit,
     RescheduleMessages: _reschedule,
     PutSchedule: _put_schedule,

@@ -33,3 +33,10 @@ RATE = re.compile(r"([1-9][0-9]{0,8})/([1-9][0-9]{0,4})?([smhd])")
 def is_valid_rate(rate: str) -> bool:
     """Whether it reads like "20/s" or "100/15m"."""
     return RATE.fullmatch(rate) is not None
+
+
+BATCH_PARTS_MAX, BATCH_RANGES_MAX = 1_000_000, 10_000
+"""The parts of a named batch, and the puts that store them."""
+
+BATCHES_MAX = 10_000
+"""The unfinished batches of a queue. It remembers as many finished ones."""

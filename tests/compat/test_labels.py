@@ -44,6 +44,7 @@ LABELS = {
         FindMessages FoundMessages ResolveByCause DeclareSettings ConfigureSettings
         CancelMessages RescheduleMessages PutSchedule Scheduled DeleteSchedule ListSchedules
         ScheduleList RunSchedule Retry PeekMatches ListGroups GroupList ClaimCancelled
+        OpenBatch BatchOpened GetBatch FoundBatch
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

@@ -82,6 +82,7 @@ PATHS = {
     "job_retried": "a job waited again with a new body",
     "job_snoozed": "a job was released with a delay",
     "group_concurrency": "a message group had several leases",
+    "batch_finished": "the last part of a batch ended",
     "group_throttled": "a job waited for its group's `group_rate`",
     "rate_limit": "a queue leased at least half of what its `max_rate` allows",
     "producer_in_line": "a put was stored that had begun while other producers waited for room",

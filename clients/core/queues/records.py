@@ -226,6 +226,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     - `ticket`: its place among all producers, which it keeps if that retry is refused.
     - `redeclared`: how often the queue was recreated for it.
     - `options`: those of the rows that have any, by their place.
+    - `part_of`: the batch that the rows belong to, and the place of the first in it.
     - `number`: submission order, which retries preserve.
     """
 
@@ -244,6 +245,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     redeclared: int = 0
     number: int = 0
     options: dict[int, RowOptions] = msgspec.field(default_factory=dict)
+    part_of: tuple[str, int] | None = None
 
     @property
     def callers(self) -> int:
@@ -252,6 +254,17 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
 
 def put_operation(queue: QueueState, batch: Sequence[PutRequest]) -> Put:
     rows = tuple(chain.from_iterable([put.rows for put in batch]))
+    if (part_of := batch[0].part_of) is not None:
+        own = tuple(batch[0].options.values())
+        return Put(
+            queue.name,
+            rows,
+            True,
+            queue.expects,
+            options=own,
+            batch=part_of[0],
+            first_part=part_of[1],
+        )
     if not any(map(attrgetter("options"), batch)):
         return Put(queue.name, rows, batch[0].atomic, queue.expects)
     options = [put.options.get(n, NO_OPTIONS) for put in batch for n in range(len(put.rows))]

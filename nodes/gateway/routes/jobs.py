@@ -43,6 +43,7 @@ SELECTION = (
     query("task", "in place of `id`, a framework's id or key of a task", minLength=1),
     query("after", "with `task`, the `next` of the previous response", pattern="^[0-9]{1,18}$"),
 )
+BATCH = query("batch", "in place of `id`, the batch of the messages", **_LABEL)
 DELAY = query(
     "delay", "seconds from now until the messages are due",
     type="number", minimum=0, maximum=DELAY_MAX_S,
@@ -146,12 +147,18 @@ class JobRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    @route("POST /api/queue/cancel", Changed, NAME, *SELECTION, RUNNING, errors=ERRORS)
+    @route("POST /api/queue/cancel", Changed, NAME, *SELECTION, BATCH, RUNNING, errors=ERRORS)
     async def cancel(self, request: Request) -> Response:
         """Delete ready or delayed messages. One that is counted never starts."""
         queue = self._cluster.queue(name_in_query(request), request)
         if (running := request.query.get("running", "false")) not in ("true", "false"):
             raise HttpError(400, "BadRequest", "running must be true or false")
+        if (batch := request.query.get("batch")) is not None:
+            if request.query.keys() & {"id", "key", "group", "task", "after"}:
+                raise HttpError(400, "BadRequest", "`batch` takes no other selection")
+            with as_bad_request():
+                count = await queue.cancel(batch=batch, running=running == "true")
+            return await _changed(queue, Changed(count))
         return await _edit(queue, CancelMessages(queue.name, running=running == "true"), request)
 
     @route("POST /api/queue/reschedule", Changed, NAME, *SELECTION, DELAY, AT, errors=ERRORS)
@@ -254,6 +261,10 @@ async def _edit(queue: AsyncQueue, edit: Edit, request: Request) -> Response:
             with Progress("messages") as done:
                 await queue._edit_step(edit, search, done)
             changed = Changed(done.count, None if search.is_done else str(search.after))
+    return await _changed(queue, changed)
+
+
+async def _changed(queue: AsyncQueue, changed: Changed) -> Response:
     if not changed.count:
         await require_queue(queue)
     return Response(changed)

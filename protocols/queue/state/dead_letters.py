@@ -60,7 +60,7 @@ def discard(store: MessageStore, ids: Sequence[int]) -> int:
     before = store.dead.count
     for record in filter(None, map(store.dead.get, ids)):
         store.take_dead(record)
-        store.forget(record)
+        store.forget(record, "dead")
     return before - store.dead.count
 
 

@@ -1,4 +1,4 @@
-"""Cancels, replaces and moves the messages that are selected by ids, a key or a group.
+"""Cancels, replaces and moves the messages that are selected by ids, a key, a group or a batch.
 
 A key *holds* its message until the first lease, and again if that message is returned without
 having failed. A prefetched message may start at any moment without the leader's consent. So a put
@@ -17,6 +17,7 @@ from ...plugin import Moment
 from ..bounds import DELAY_MAX_US
 from ..messages import CancelMessages, Counted, RescheduleMessages
 from . import cancelled, requeueing
+from .names import LAST_ID
 from .queue import Queue
 from .records import STEP, Record
 from .store import MessageStore
@@ -73,7 +74,8 @@ def edit(queue: Queue, moment: Moment, operation: CancelMessages | RescheduleMes
     if isinstance(operation, RescheduleMessages):
         count = _reschedule(queue, moment, _unleased(store, ids, operation.group), operation)
     else:
-        count = delete(store, ids, cancelled.CANCELLED, operation.group)
+        count = store.batches.stop(operation.batch)
+        count += delete(store, ids, cancelled.CANCELLED, operation.group)
         count += _cancel_running(store, ids, operation.group) if operation.running else 0
     if is_paged and len(named) == most:
         return Counted(count, more=True, last=named[-1])
@@ -86,6 +88,9 @@ def _named(
     """A cancellation begins with the newest, so that no job of a group starts after an earlier one
     was deleted. A move begins with the oldest, so that the jobs keep their order."""
     key, group, names = operation.key, operation.group, store.names
+    if isinstance(operation, CancelMessages) and operation.batch:
+        batch = store.batches.unfinished.get(operation.batch)
+        return batch.ids_below(operation.last or LAST_ID) if batch else iter(())
     if not (key or group):
         return iter(())
     if isinstance(operation, RescheduleMessages) and is_paged:

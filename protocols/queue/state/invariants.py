@@ -49,6 +49,7 @@ def check_store(store: MessageStore) -> None:
         assert [(level << 64 | place, one) for level, place, one in order] == sorted(ranks)
     assert store.names.keys.keys() <= {*fresh, *ready, *later, *store.leased}
     assert store.dead_names.keys.keys() <= dead.keys()
+    store.batches.check([*fresh, *ready, *later, *store.leased])
     assert store.marked.keys() <= store.leased.keys()
     store.group_delays.check(record for record in later.values() if record.row.group)
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.suspicion)
@@ -107,6 +108,7 @@ def check_unused() -> None:
     assert not (UNUSED.records or UNUSED.pairs or UNUSED.schedule.entries or UNUSED.order)
     assert not (UNUSED.suspects or list(UNUSED.groups) or UNUSED.aside.files)
     assert not (UNUSED.causes.live or UNUSED.causes.dead or UNUSED.names or UNUSED.marked)
+    assert not (UNUSED.batches.unfinished or UNUSED.batches.finished)
     assert not (UNUSED.group_delays.memory or UNUSED.paces.groups or UNUSED.paces.rate)
 
 
@@ -179,7 +181,7 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
     live = chain(store.waiting.values(), store.delayed.values(), store.leased.values())
     store.names.recount(usage, live)
     store.dead_names.recount(usage, store.dead.values())
-    usage.add_fixed(store.group_delays.memory + store.paces.memory)
+    usage.add_fixed(store.group_delays.memory + store.paces.memory + store.batches.memory())
     for record in store.records():
         usage.add_record(record)
     usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))

@@ -1,7 +1,7 @@
 """One queue: its settings, its counters and its messages.
 
-Its rules are in `putting.py`, `leasing.py`, `settling.py`, `requeueing.py`, `dead_letters.py` and
-`edits.py`.
+Its rules are in `putting.py`, `leasing.py`, `settling.py`, `requeueing.py`, `dead_letters.py`,
+`edits.py`, `cancelled.py` and `batching.py`.
 
 Time. Delays, TTLs, ages and the retention of dead letters count real time. Leases and the
 deduplication window count log time, because a client can neither settle nor retry during an outage.
@@ -184,6 +184,8 @@ class Queue:
 
     def purge(self) -> tuple[int, Iterator[None]]:
         """Drop ready and delayed messages. Return their count and the steps that free them."""
+        if self.store.batches.unfinished:
+            self.store.batches.on_purge(self.store.leased)
         return self.store.length, free_ready(self.store)
 
     def purge_dead(self) -> tuple[int, Iterator[None]]:
@@ -194,6 +196,7 @@ class Queue:
         """Drop everything and return the steps that free it."""
         if self.schedules is not None:
             self.store.usage.add_fixed(-self.schedules.memory())
+        self.store.usage.add_fixed(-self.store.batches.memory())
         return chain(free_all(self.store), self.dedup.free())
 
     def drained(self) -> bool:
@@ -204,6 +207,7 @@ class Queue:
         """What every replica knows. `activity.py` adds the rest."""
         store, failures = self.store, self.outcomes.failures
         oldest = store.oldest_ready_us()
+        incomplete = store.batches.get(next(iter(store.batches.incomplete), ""))
         has_work = bool(store.ready or store.leased or store.retrying)
         may_hold_failed = bool(store.retrying or store.leased or store.dead)
         return QueueStats(
@@ -236,6 +240,7 @@ class Queue:
             group_order=store.group_order,
             max_rate=self.max_rate,
             group_rate=store.paces.rate,
+            incomplete_batch=incomplete.row(time_us) if incomplete else None,
             schedules=len(self.schedule_names),
             schedule_failure=self.schedules.first_failure() if self.schedules else "",
         )

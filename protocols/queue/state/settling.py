@@ -78,7 +78,7 @@ def settle(
             if is_tracked:
                 store.running[row.id] = time_us
         outcomes.append(DONE)
-    store.forget_all(acked)
+    store.forget_all(acked, "done")
     _tell_schedules(queue, acked)
     if was_busy and moment.client not in store.clients:
         queue.on_finished(moment.client, time_us)
@@ -192,7 +192,7 @@ def _settle_late(queue: Queue, moment: Moment, row: Settlement, worker: str) -> 
     _keep_cause(store, moment, row, worker)
     if verb == ACK:
         queue.outcomes.on_ack(moment.real_time_us, row.reason)
-        store.forget(record)
+        store.forget(record, "done")
         _tell_schedules(queue, [record])
         queue.acked += 1
     elif verb == NACK:

@@ -20,6 +20,7 @@ from ..messages import QueueSettings, RunRow, ScheduleRow
 from ..settings import Sources
 from .causes import Cause
 from .group_paces import Paced
+from .job_batches import JobBatch
 from .outcomes import Failures
 from .packed.pages import PagedMap
 from .queue import Queue
@@ -198,6 +199,12 @@ class LastRunPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23
     run: RunRow
 
 
+class BatchPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
+    """Follows the queue's records, which it must not count again."""
+
+    batch: JobBatch
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -223,6 +230,7 @@ Part: TypeAlias = (
     | UngroupedTurnsPart
     | GroupPacesPart
     | ClaimPart
+    | BatchPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -253,6 +261,7 @@ class Copy(msgspec.Struct, gc=False):
     paced: dict[str, Paced]
     throttled: dict[str, None]
     cancelled_claim: tuple[int, int]
+    batches: list[JobBatch]
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -292,6 +301,7 @@ def _copy(queue: Queue) -> Copy:
         dead_retention_us=queue.store.dead_retention_us,
         keys=chain(store.names.keys.capture(), store.dead_names.keys.capture()),
         marked=list(store.marked.items()),
+        batches=list(store.batches),
         cancelled_claim=store.cancelled_claim,
         ungrouped_turns=store.turns,
         paced=store.paces.groups.copy(),
@@ -390,6 +400,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             yield from chunks.add_whole(StartPart(*start), 0)
         for message, is_cancelled in copy.marked:
             yield from chunks.add_whole(MarkPart(message, is_cancelled), 0)
+        for batch in copy.batches:
+            yield from chunks.add_whole(BatchPart(batch), batch.memory)
         if copy.cancelled_claim != NO_CLAIM:
             chunks.add(ClaimPart(*copy.cancelled_claim))
         if copy.ungrouped_turns:
@@ -580,6 +592,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             names.add_key(message, key)
     elif type(part) is MarkPart:
         store.mark(part.id, is_cancelled=part.is_cancelled)
+    elif type(part) is BatchPart:
+        store.own_batches().set(part.batch)
     elif type(part) is ClaimPart:
         store.cancelled_claim = part.client, part.until_us
     elif type(part) is UngroupedTurnsPart:

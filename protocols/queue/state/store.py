@@ -33,6 +33,7 @@ from .fresh import UNLIMITED, Fresh, Taken
 from .group_delays import GroupDelays
 from .group_paces import GroupPaces
 from .groups import Groups
+from .job_batches import JobBatches, Outcome
 from .names import Names
 from .notes import NOTE_BIT, split
 from .order import Order
@@ -82,6 +83,8 @@ class Shared(Totals):
         self.paces_made = 0
         self.newly_marked: dict[str, list[int]] = {}
         """By queue: the messages that were marked since the plugin last looked."""
+        self.with_ending_batches: dict[str, None] = {}
+        """The queues in which the present operation may have finished a batch."""
         self.keyed = KeyedResults()
         """The replica replaces it with its own."""
         self.unreadable: dict[int, tuple[int, ...]] = {}
@@ -112,6 +115,7 @@ class Unused:
         self.aside = Aside()
         self.causes = Causes(usage)
         self.names = Names(usage)
+        self.batches = JobBatches("", {}, usage)
         self.group_delays = GroupDelays("", Deadlines(), usage)
         self.marked: dict[int, bool] = {}
         self.paces = GroupPaces("", 0, Deadlines(), usage)
@@ -124,19 +128,20 @@ class MessageStore:
     """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
 
     __slots__ = (
-        "aside", "behind_delay", "bytes", "cancelled", "cancelled_claim", "causes", "clients",
-        "dead", "dead_names", "dead_order", "dead_retention_us", "dead_timer", "delayed", "delays",
-        "fresh", "further", "group_concurrency", "group_delays", "group_order", "groups", "heads",
-        "holders", "in_flight", "is_ordered", "keeps_cancelled", "leased", "marked", "name",
-        "names", "notes", "order", "paces", "pinned", "pinned_bytes", "ready_times", "retrying",
-        "returned", "running", "shared", "streams", "suspects", "suspects_held", "throttled_heads",
-        "ttls", "turns", "usage", "waiting",
+        "aside", "batches", "behind_delay", "bytes", "cancelled", "cancelled_claim", "causes",
+        "clients", "dead", "dead_names", "dead_order", "dead_retention_us", "dead_timer", "delayed",
+        "delays", "fresh", "further", "group_concurrency", "group_delays", "group_order", "groups",
+        "heads", "holders", "in_flight", "is_ordered", "keeps_cancelled", "leased", "marked",
+        "name", "names", "notes", "order", "paces", "pinned", "pinned_bytes", "ready_times",
+        "retrying", "returned", "running", "shared", "streams", "suspects", "suspects_held",
+        "throttled_heads", "ttls", "turns", "usage", "waiting",
     )  # fmt: skip
 
     def __init__(self, name: str, shared: Shared) -> None:
         self.name = name
         self.shared = shared
         self.usage = Usage(shared)
+        self.batches = UNUSED.batches
         self.causes = UNUSED.causes
         self.names = self.dead_names = UNUSED.names
         self.group_concurrency = 1
@@ -262,6 +267,11 @@ class MessageStore:
         if self.causes is UNUSED.causes:
             self.causes = Causes(self.usage)
         return self.causes
+
+    def own_batches(self) -> JobBatches:
+        if self.batches is UNUSED.batches:
+            self.batches = JobBatches(self.name, self.shared.with_ending_batches, self.usage)
+        return self.batches
 
     def own_names(self) -> Names:
         """`names`, for adding to them."""
@@ -584,6 +594,7 @@ class MessageStore:
         if (key := self.names.remove(record)) or record.row.group:
             self.own_dead_names().add(record, key)
         self.causes.mark_dead(record.id)
+        self.batches.on_ended((record.id,), "dead")
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
 
@@ -627,6 +638,7 @@ class MessageStore:
         if (key := self.dead_names.remove(record)) or record.row.group:
             self.own_names().add(record, key)
         self.causes.drop(record.id)
+        self.batches.on_ended((record.id,), "dead", -1)
         self.usage.add_fixed(-text_memory(record.reason))
         self._reset_dead_timer()
 
@@ -657,6 +669,7 @@ class MessageStore:
         if self.cancelled is UNUSED.records:
             self.cancelled = PagedMap(NOTES, self.usage)
         self.cancelled.add(record.id, record)
+        self.batches.on_ended((record.id,), "cancelled")
 
     def clear_cancelled(self) -> None:
         """Detach the cancelled messages."""
@@ -726,12 +739,14 @@ class MessageStore:
 
     # --- dropping -------------------------------------------------------------------------------
 
-    def forget(self, record: Record) -> None:
-        """Remove a record for good, after its `take_*`."""
-        self.forget_all((record,))
+    def forget(self, record: Record, outcome: Outcome = "cancelled") -> None:
+        """Remove a record for good, after its `take_*`. Its batch counts the `outcome`."""
+        self.forget_all((record,), outcome)
 
-    def forget_all(self, records: Sequence[Record]) -> None:
+    def forget_all(self, records: Sequence[Record], outcome: Outcome) -> None:
         self.usage.drop_records(records)
+        if self.batches.unfinished:
+            self.batches.on_ended([record.id for record in records], outcome)
         if self.causes.live:
             for record in records:
                 self.causes.drop_live(record.id)
@@ -747,16 +762,18 @@ class MessageStore:
             self.bring_back(file, min(self.aside.files[file]))
         below, offered = self.oldest_offered()
         if self.fresh.count and self.fresh.oldest()[0] < below:
-            has_keys = self.names.keys.count > 0
-            if not has_keys and (block := self.fresh.take_block(count, bytes_max, below)):
+            needs_ids = self.names.keys.count or self.batches.unfinished
+            if not needs_ids and (block := self.fresh.take_block(count, bytes_max, below)):
                 self.bytes -= block.total
                 self.usage.add_fixed(-block.memory)
                 self.usage.drop_sealed(block, block.count, block.total)
                 return block.count
             taken = self.fresh.take_oldest(count, bytes_max, below)
             self.bytes -= taken.total
-            for batch in taken.batches if has_keys else ():
-                for message in range(batch.first, batch.first + len(batch.rows)):
+            for batch in taken.batches if needs_ids else ():
+                ids = range(batch.first, batch.first + len(batch.rows))
+                self.batches.on_ended(ids, "cancelled")
+                for message in ids:
                     self.names.remove_key(message)
             if taken.index_bytes is None:
                 self.usage.add_rows(taken.batches[0].rows, taken.total, -1)

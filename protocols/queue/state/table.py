@@ -44,8 +44,10 @@ from ..messages import (
     DropDeadLetters,
     Expire,
     FindMessages,
+    FoundBatch,
     FoundMessages,
     GetActivity,
+    GetBatch,
     GetStats,
     GiveUpBodies,
     Lease,
@@ -54,6 +56,7 @@ from ..messages import (
     ListLostBodies,
     ListSchedules,
     MarkUnreadable,
+    OpenBatch,
     Peek,
     PeekMatches,
     Processed,
@@ -93,6 +96,7 @@ from ..messages import (
 from ..migration.operations import EndDelays
 from ..settings import Sources
 from . import (
+    batching,
     cancelled,
     dead_letters,
     edits,
@@ -135,6 +139,7 @@ _CHANGES: dict[type[Any], Callable[[Queue, Moment, Any], Result]] = {
     ResolveByCause: dead_letters.resolve_by_cause,
     Discard: lambda queue, _, discard: Counted(dead_letters.discard(queue.store, discard.ids)),
     ClaimCancelled: lambda queue, moment, claim: cancelled.claim(queue.store, moment, claim),
+    OpenBatch: batching.open_batch,
     DropDeadLetters: old_entries.drop_dead_letters,
     EndDelays: old_entries.end_delays,
 }
@@ -194,7 +199,12 @@ class QueueTable(StateMachine):
                 inheritance.convert(queue, old)
 
     def apply(self, moment: Moment, operation: Any) -> Result:
-        return self._apply[type(operation)](moment, operation)
+        result = self._apply[type(operation)](moment, operation)
+        while self.shared.with_ending_batches:
+            name, _ = self.shared.with_ending_batches.popitem()
+            batching.finish_ended(self.queues[name], moment)
+            self.dirty[name] = None
+        return result
 
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
@@ -202,6 +212,9 @@ class QueueTable(StateMachine):
         if isinstance(query, _FOR_THE_LEADER):
             return _NOT_READ
         queue = self.queues.get(query.queue)
+        if type(query) is GetBatch:
+            batch = queue and batching.find(queue.store, query.name, moment.real_time_us)
+            return FoundBatch(batch.row(moment.real_time_us) if batch else None)
         if queue is None:
             return NO_QUEUE
         if type(query) is WatchCondition:
@@ -311,9 +324,10 @@ class QueueTable(StateMachine):
         self.dirty[queue.name] = None
         if operation.key and not moment.supports(features.WHOLE_JOBS):
             return old_entries.put_with_key(queue, moment, operation)
-        if operation.key or operation.options:
+        if operation.key or operation.options or operation.batch:
             self.wall_offset_us = operation.wall_offset_us or self.wall_offset_us
-            return putting.put(queue, moment, operation)
+            put = batching.put_parts if operation.batch else putting.put
+            return put(queue, moment, operation)
         if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
             return stored
         if moment.digest and queue.dedup.entries:

@@ -147,3 +147,15 @@ def test_a_schedule_shows_the_time_and_outcome_of_its_last_run(page, visit, clie
     assert (failure, never) == (f"KeyError: {LARGE!r}", "\N{EN DASH}")
     local = "return new Date(arguments[0] * 1000).toLocaleString()"
     assert at.startswith(page.execute_script(local, queue.schedules()[0].last_run.at))
+
+
+def test_a_batch_shows_its_progress_and_is_cancelled(page, visit, client):
+    queue = client.queue("batches")
+    queue.put_many([b"part"] * 5, batch=LARGE, then=b"merge")
+    queue.get().ack(wait=True)
+    visit(queue)
+    page.shows("1 of 5", "[data-label='Ended']")
+    assert page.text("[data-label='Batch']") == LARGE
+    page.confirm("Cancel batch")
+    page.shows("5 of 5", "[data-label='Ended']")
+    assert [one.body for one in queue.peek(9)] == [b"merge"]

@@ -21,6 +21,7 @@ TICK_US = 1 << 14
 WALL_OFFSET_US = 1_800_000_000 * SECOND
 CLIENTS = {1: 7, 2: 7, 3: 8}
 """By consumer."""
+BATCHES = ["a", "a", "b", "c"]
 KEYS, GROUPS = ["k", "k", "l"], ["g", "g", "h"]
 
 
@@ -91,6 +92,15 @@ class Twins:
         put = m.Put.of("q", tuple(rows), options, atomic=pick([False, True]))
         self.compare(replace(put, wall_offset_us=WALL_OFFSET_US))
 
+    def put_parts(self):
+        """It mostly goes on where the batch has got to."""
+        name, pick = self.pick(BATCHES), self.pick
+        then = pick([None, m.Row(b"then"), m.Row(b"then", group="g", priority=5)])
+        self.compare(m.OpenBatch("q", name, pick([0, 2, 2, 4]), 0, then))
+        stored = self.model.batches[name].stored
+        rows = pick([(m.Row(b"p"),) * 2, (replace(self.row(), dedup_id=""),)])
+        self.compare(m.Put("q", rows, True, batch=name, first_part=pick([stored, stored, 0, 3])))
+
     def lease(self):
         consumer, count = self.random.randint(1, 3), self.pick([1, 1, 2, 8])
         lease = m.Lease("q", CLIENTS[consumer], consumer, count, self.pick([False, True, True]))
@@ -126,7 +136,8 @@ class Twins:
         self.compare(m.Recall("q", CLIENTS[consumer], consumer, self.leases[-1][1]))
 
     def cancel(self):
-        self.compare(m.CancelMessages("q", running=self.pick([False, True]), **self.selection()))
+        selection = self.pick([self.selection(), self.selection(), {"batch": self.pick(BATCHES)}])
+        self.compare(m.CancelMessages("q", running=self.pick([False, True]), **selection))
 
     def reschedule(self):
         when = self.pick([{}, {"delay_us": SECOND}, {"at_us": self.wall_us + SECOND}, {"at_us": 1}])
@@ -199,7 +210,7 @@ class Twins:
         assert [one.id for one in page.messages] == [j.id for j in own if j.state != "dead"][-1:]
 
     STEPS = (
-        *[put, lease, settle] * 4, *[pass_time, retry] * 2, settle_a_run, recall, cancel,
+        *[put, lease, settle] * 4, *[pass_time, retry, put_parts] * 2, settle_a_run, recall, cancel,
         reschedule, configure, limit, operate, seal, restore, select, record_cancelled,
     )  # fmt: skip
 
@@ -226,6 +237,14 @@ class Twins:
         assert all(
             (one.waiting, one.running) == (ready[one.name], running[one.name]) for one in listed
         )
+        for row in [self.one.query(m.GetBatch("q", name)).batch for name in model.batches]:
+            batch, parts = (
+                model.batches[row.name],
+                [j for j in model.jobs.values() if j.batch == row.name],
+            )
+            dead = sum(job.state == "dead" for job in parts)
+            assert (row.done, row.dead) == (batch.done, batch.dead + dead)
+            assert row.is_finished == (row.done + row.dead + row.cancelled == row.total)
         shown = [one.id for one in self.one.peek(m.Peek("q", 1_000)).messages]
         assert sorted(shown) == sorted(job.id for job in model.offered())
 

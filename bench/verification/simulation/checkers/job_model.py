@@ -46,10 +46,25 @@ class Job:
     has_begun: bool = False
     suspicion: Literal["", "suspect", "spared"] = ""
     mark: Literal["", "replaced", "cancelled"] = ""
+    batch: str = ""
     body: bytes = field(default=b"", compare=False)
 
     def has_expired(self, time_us: int) -> bool:
         return self.ttl_us > 0 and self.put_us + self.ttl_us <= time_us
+
+
+@dataclass
+class Batch:
+    """`done` and `dead` count only the parts that are gone, until it is finished."""
+
+    total: int
+    then_id: int
+    then: m.Row | None
+    stored: int = 0
+    done: int = 0
+    dead: int = 0
+    is_stopped: bool = False
+    is_finished: bool = False
 
 
 @dataclass
@@ -73,6 +88,7 @@ class JobModel:
     throttled: dict[str, None] = field(default_factory=dict)
     keep_cancelled: bool = False
     cancelled: dict[int, str] = field(default_factory=dict)
+    batches: dict[str, Batch] = field(default_factory=dict)
     dedup: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)
     counts: Counter[str] = field(default_factory=Counter)
     now: Moment = field(default_factory=Moment, compare=False)
@@ -80,7 +96,10 @@ class JobModel:
     def apply(self, moment: Moment, operation: Any) -> object:
         """Return what the result says: ids, outcomes or a count. None is a refusal."""
         self.now = moment
-        return OPERATIONS[type(operation)](self, operation)
+        result = OPERATIONS[type(operation)](self, operation)
+        for name, batch in sorted(self.batches.items(), key=lambda item: item[1].then_id):
+            self._finish_if_ended(name, batch)
+        return result
 
     @property
     def _first_number(self) -> int:
@@ -273,6 +292,41 @@ class JobModel:
             found, key=lambda job: (job.id if job in suspects else self._place(job), job.id)
         )
 
+    # --- batches ---
+
+    def open_batch(self, opening: m.OpenBatch) -> int:
+        new = Batch(opening.total, self._first_number, opening.then)
+        return self.batches.setdefault(opening.name, new).total
+
+    def put_parts(self, put: m.Put) -> list[int] | None:
+        batch = self.batches.get(put.batch)
+        if batch is None or batch.is_stopped or put.first_part != batch.stored:
+            return []
+        if batch.stored + len(put.rows) > batch.total:
+            return []
+        for number in (ids := self.put(put)) or ():
+            self.jobs[number].batch = put.batch
+            batch.stored += 1
+        return ids
+
+    def _finish_if_ended(self, name: str, batch: Batch) -> None:
+        parts = [job for job in self.jobs.values() if job.batch == name]
+        is_complete = batch.stored == batch.total or batch.is_stopped
+        if not is_complete or any(job.state != "dead" for job in parts):
+            return
+        for job in parts:
+            job.batch, batch.dead = "", batch.dead + 1
+        if (row := batch.then) is not None:
+            total = size(row) + len(m.BATCH_HEADER + name)
+            last = self._first_number + m.IDS_PER_OPERATION - 1
+            job = Job(
+                batch.then_id, total, row.priority, row.group, "", self.now.real_time_us, 0, last
+            )
+            job.body = row.body
+            self._wait(job, 0)
+            self.counts["put_count"] += 1
+        batch.then, batch.is_finished = None, True
+
     # --- workers ---
 
     def lease(self, lease: m.Lease) -> int:
@@ -343,6 +397,8 @@ class JobModel:
                 self._move(job, "running", self.now.time_us + self.settings.visibility_us)
         elif row.verb == m.ACK:
             self._delete(job, "acked")
+            if job.batch:
+                self.batches[job.batch].done += 1
         elif job.mark:
             self._end(job, job.mark)
         elif row.verb == m.RELEASE:
@@ -439,12 +495,16 @@ class JobModel:
             job.mark = mark
 
     def cancel(self, cancel: m.CancelMessages) -> int:
-        named = self._named(cancel.ids, cancel.key, cancel.group)
+        parts = [job.id for job in self.jobs.values() if cancel.batch and job.batch == cancel.batch]
+        unstored, batch = 0, self.batches.get(cancel.batch)
+        if batch is not None and batch.stored < batch.total and not batch.is_stopped:
+            unstored, batch.is_stopped = batch.total - batch.stored, True
+        named = self._named([*parts, *cancel.ids], cancel.key, cancel.group)
         stopped = [job for job in named if job.state != "running" or cancel.running]
         stopped = [job for job in stopped if job.mark != "cancelled"]
         for job in stopped:
             self._stop(job, "cancelled")
-        return len(stopped)
+        return len(stopped) + unstored
 
     def reschedule(self, move: m.RescheduleMessages) -> int:
         time_us, offset_us = self.now.real_time_us, move.wall_offset_us
@@ -471,7 +531,10 @@ class JobModel:
         return len(dead)
 
     def discard(self, discard: m.Discard) -> int:
-        return self._delete_all(self._dead(discard.ids))
+        for job in (dead := self._dead(discard.ids)):
+            if job.batch:
+                self.batches[job.batch].dead += 1
+        return self._delete_all(dead)
 
     def purge(self, purge: m.Purge) -> int:
         if purge.dead:
@@ -487,7 +550,8 @@ class JobModel:
 
 
 OPERATIONS: dict[type[Any], Any] = {
-    m.Put: JobModel.put,
+    m.Put: lambda model, put: model.put_parts(put) if put.batch else model.put(put),
+    m.OpenBatch: JobModel.open_batch,
     m.Lease: JobModel.lease,
     m.Settle: JobModel.settle,
     m.SettleOwn: JobModel.settle,

@@ -16,12 +16,13 @@ from .....protocols import features
 from .....protocols.plugin import Failure, Moment, Plugin, Result
 from .....protocols.queue import messages as m
 from .....protocols.queue.plugin import QueuePlugin
+from .....protocols.queue.state.job_batches import JobBatch
 from .....protocols.queue.state.queue import Queue
 from .....protocols.queue.state.records import FIRST_PRIORITY, Record, size
 from .....protocols.queue.state.table import QueueTable
 from ..violation import Violation
 from .base import Checker
-from .job_model import OPERATIONS, Job, JobModel, State
+from .job_model import OPERATIONS, Batch, Job, JobModel, State
 
 JOBS_MAX = 60
 """The model takes quadratic time."""
@@ -55,9 +56,17 @@ def model_of(queue: Queue) -> JobModel:
         dict(store.paces.throttled),
         store.keeps_cancelled,
         {one.id: one.reason for one in store.cancelled.values()},
+        {batch.name: _batch(queue, batch) for batch in store.batches},
         {entry.dedup_id: (entry.id, entry.at_us) for entry in queue.dedup.entries},
         Counter({name: getattr(queue, name) for name in COUNTS}),
     )
+
+
+def _batch(queue: Queue, batch: JobBatch) -> Batch:
+    store = queue.store
+    dead = batch.dead - store.batches.parts_among(store.dead).get(batch.name, 0)
+    counts = batch.stored, batch.done, dead, batch.is_stopped, batch.is_finished
+    return Batch(batch.total, batch.then_id, batch.then, *counts)
 
 
 def _job(queue: Queue, record: Record, state: State) -> Job:
@@ -83,6 +92,7 @@ def _job(queue: Queue, record: Record, state: State) -> Job:
         record.begun,
         ("", "suspect", "spared")[record.suspicion],
         "" if is_cancelled is None else "cancelled" if is_cancelled else "replaced",
+        next(iter(queue.store.batches.parts_among([record.id])), ""),
     )
 
 
@@ -90,6 +100,8 @@ def essence(result: Any) -> object:
     """What `JobModel.apply` returns for this result."""
     if type(result) is Failure:
         return None
+    if type(result) is m.BatchOpened:
+        return result.total
     if type(result) is m.Stored:
         return list(result.ids)
     return list(result.outcomes) if type(result) is m.Settled else result.count
@@ -104,6 +116,8 @@ def difference(expected: JobModel, found: JobModel) -> str:
         return f"the model has the turns {expected.turns}, the queue {found.turns}"
     if expected.counts != found.counts:
         return f"the model counts {expected.counts}, the queue {found.counts}"
+    if expected.batches != found.batches:
+        return f"the model has {expected.batches}, the queue {found.batches}"
     if expected.cancelled != found.cancelled:
         return f"the model keeps {expected.cancelled}, the queue {found.cancelled}"
     return "" if expected == found else "their settings or their groups' paces differ"
@@ -161,6 +175,8 @@ class JobRules(Checker):
         self._reach("job_modelled")
         if queue.store.marked:
             self._reach("job_marked")
+        if queue.store.batches.finished:
+            self._reach("batch_finished")
         if queue.store.throttled_heads:
             self._reach("group_throttled")
 

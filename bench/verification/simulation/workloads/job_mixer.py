@@ -18,6 +18,7 @@ from ..violation import Violation
 from .process import Process
 
 KEYS, GROUPS = ("a", "b", "c"), ("tenant/1", "tenant/2")
+BATCHES = 12
 LENGTH_MAX = 25
 WORK_MAX_S = 1.5
 
@@ -35,7 +36,7 @@ class JobMixer:
         self._process.repeat(self._consume, cancels=0.0)
 
     async def _step(self) -> None:
-        steps = (self._put, self._put, self._put, self._cancel, self._move, self._operate)
+        steps = (*[self._put] * 3, self._put_batch, self._cancel, self._move, self._operate)
         try:
             await self._pick(steps)()
         except (Full, KeyExists):
@@ -64,6 +65,18 @@ class JobMixer:
         else:
             keys = [None, pick(KEYS), None]
             await self._queue.put_many([b"job"] * 3, keys=keys, if_exists=if_exists, **options)
+
+    async def _put_batch(self) -> None:
+        """Several processes repeat each call."""
+        queue, number = self._queue, self._process.random.randrange(BATCHES)
+        name, group = f"batch/{number}", (None, *GROUPS)[number % 3]
+        ids = await queue.put_many([b"part"] * (number % 4), batch=name, then=b"then", group=group)
+        if self._process.chance(0.3):
+            await queue.cancel(batch=name, running=True)
+        status = await anext(queue.watch_batch(name))
+        ended = status.done + status.dead + status.cancelled
+        if status.stored != len(set(ids)) or status.finished != (ended == status.total):
+            raise Violation(f"a batch with the parts {ids} has the counts {status}")
 
     async def _cancel(self) -> None:
         await self._queue.cancel(**self._selection(), running=self._process.chance(0.7))

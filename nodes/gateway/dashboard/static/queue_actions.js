@@ -59,6 +59,9 @@ export function actions({ name, paused, ready, delayed, dead }, user) {
       `Cancel all waiting jobs of the group “${escaped(group)}” (now ${number(waiting)} ready, and any that are delayed)? `
         + `Running jobs go on. ${FINAL}`,
       ({ count }) => `Cancelled ${plural(count, "job")}.`, { group }),
+    ofBatch: ({ name: batch, finished }) => !finished && button("Cancel batch", "cancel",
+      `Cancel all parts of the batch “${escaped(batch)}”, also the running ones? ${FINAL}`,
+      ({ count }) => `Cancelled ${plural(count, "part")}.`, { batch, running: true }),
     ofCause({ cause, count }) {
       const which = `all dead letters with the cause “${escaped(cause)}” (now ${number(count)})`;
       return [

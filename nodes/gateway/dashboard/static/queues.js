@@ -1,6 +1,7 @@
 // All queues, and one queue with its jobs, schedules and dead letters.
 
 import { call } from "./api.js";
+import { batches } from "./batches.js";
 import { causes, evidence, verdict } from "./diagnosis.js";
 import { h } from "./dom.js";
 import { bytes, duration, escaped, exactly, number, plural } from "./format.js";
@@ -90,6 +91,7 @@ export async function queue({ name = "", find = "" }, user) {
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     facts(stats),
     ui.cardIf(report.backlogs.length, "Largest groups", backlogs(report.backlogs.slice(0, messages.PAGE), stats, report, buttons)),
+    ui.cardIf(report.batches.length, "Latest batches", batches(report.batches, buttons)),
     evidence(stats, { ...report, jobs }),
     retrying,
     causes(report, buttons),
