@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, get_args
 
 from celery import current_task, exceptions, states
 from celery.backends.base import KeyValueStoreBackend
@@ -26,6 +26,7 @@ from ....bus.timers import monotonic
 from ...cache.cache import Cache
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .._shared.large_values import check_size
+from .._shared.workers.cancellations import Cause
 from . import _prepare_late
 from .cluster import cluster_at, stored_name
 from .deferred import Deferred
@@ -106,8 +107,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             return SUCCEEDED
         return READY if state in states.READY_STATES else UNFINISHED
 
-    def _is_revoked(self, value: bytes) -> bool:
-        return bool(self.decode(value).get("status") == states.REVOKED)
+    def _is_cancelled(self, value: bytes) -> bool:
+        """Whether a task was revoked because its queue has deleted it."""
+        if self.decode(value).get("status") != states.REVOKED:
+            return False
+        return str(self.decode_result(value)["result"]) in get_args(Cause)
 
     @cached_property
     def deferred_results(self) -> Deferred:
@@ -301,7 +305,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         else:
             key = self.get_key_for_task(task_id)
             # Celery stores RETRY after its send. By then a cancelled job may have been ended.
-            stays = self._is_revoked if state == states.RETRY else None
+            stays = self._is_cancelled if state == states.RETRY else None
             self._caches.advance_state(key, ensure_bytes(value), self._expires_for(state), stays)
         if state in states.READY_STATES:
             self._cluster.announcements.announce(self._topic(task_id), task_name)

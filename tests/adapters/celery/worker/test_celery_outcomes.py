@@ -101,9 +101,9 @@ def test_the_marks_of_finished_tasks_are_deleted(worker, monkeypatch):
     assert len(worker.site.cache("starts")) == 1
 
 
-def test_a_late_retry_state_does_not_revive_a_revoked_task(worker):
+def test_a_late_retry_state_does_not_revive_a_replaced_task(worker):
     backend = worker.app.backend
-    backend.mark_as_revoked("a")
+    backend.mark_as_revoked("a", "replaced")
     backend.mark_as_retry("a", ValueError())
     assert backend.get_state("a") == states.REVOKED
 
