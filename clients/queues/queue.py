@@ -18,7 +18,6 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.bounds import NAME_MAX
 from ...protocols.queue.messages import (
-    ADD,
     BLOCK,
     CHANGED_MAX,
     RAISE,
@@ -1026,10 +1025,9 @@ class AsyncQueue(Named):
             return result
         raise _put_error(self.name, request.queue.settings, result)
 
-    async def _put_row(self, row: Row, block: bool = True, key: str = "") -> str:
-        """For Celery, whose messages may expire before they are due. The key is only a name."""
-        options = (RowOptions(key, ADD),) if key else ()
-        return str((await self._put((row,), block, None, False, options))[0])
+    async def _put_row(self, row: Row, block: bool = True) -> str:
+        """For Celery, whose messages may expire before they are due."""
+        return str((await self._put((row,), block, None, False))[0])
 
     async def _may_hold(self, ids: list[int]) -> tuple[int, ...]:
         """Takes up to 1,000 ids."""

@@ -77,8 +77,7 @@ class RecentCount(msgspec.Struct, gc=False):
 
 
 class Outcomes:
-    """`expired` leaves out dead letters. `are_unknown` describes the last ack, or reserved credit
-    since."""
+    """`expired` leaves out dead letters. `are_unknown` describes the last ack."""
 
     __slots__ = (
         "_knows_losses_at_us",
