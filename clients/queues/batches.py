@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,11 +26,10 @@ from ..core.policy import LINGER_US
 from ..core.queues.puts import size_of
 from ..core.queues.records import PLUGIN, is_missing
 from ..errors import Full, TooLarge, expect
+from ..runtime.channel import Channel
+from ..runtime.host import WallClock
 from ..runtime.long_polls import long_poll
 from .requests import MANY_BYTES_MAX, checked_body, identifier, make_rows
-
-if TYPE_CHECKING:
-    from .queue import AsyncQueue
 
 PARTS_PER_PUT = 1_000
 
@@ -62,66 +61,71 @@ def status_of(row: BatchRow) -> BatchStatus:
     return BatchStatus(row.name, *row.counts)
 
 
-async def put_batch(
-    queue: AsyncQueue, name: str, bodies: Iterable[Any], then: Any, same: dict[str, Any]
-) -> list[int]:
-    """Store the parts that are not yet stored, and return the ids of all. `same` has the options of
-    `put`. Every part is checked before any is stored."""
-    wait = same.pop("block", True), same.pop("timeout", None)
-    rows, is_at = _parts(queue, bodies, same), same.get("at") is not None
-    last = None if then is None else _then(queue, then, same)
-    name = identifier("batch", name)
-    opening = OpenBatch(queue.name, name, len(rows), _digest(rows, last), last)
-    while True:
-        opened = await _open(queue, opening)
-        ids = [one for first, count in opened.ranges for one in range(first, first + count)]
-        if not opened.is_incomplete:
-            return ids
-        for some in _puts(rows, len(ids)):
-            options = (RowOptions(is_at=True),) * len(some) if is_at else ()
-            if not (stored := await queue._put(some, *wait, True, options, (name, len(ids)))):
-                break  # The batch was cancelled, or a repeat of this call has got further.
-            ids += stored
-        else:
-            return ids
+class Producer(NamedTuple):
+    """Puts batches into one queue. `put` and `declare` are that queue's."""
 
+    channel: Channel
+    queue: str
+    wall: WallClock
+    put: Callable[..., Awaitable[tuple[int, ...]]]
+    declare: Callable[[], Awaitable[None]]
 
-def _parts(queue: AsyncQueue, bodies: Iterable[Any], same: dict[str, Any]) -> list[Row]:
-    if same.get("dedup_id") is not None:
-        raise ValueError("a batch takes no dedup_id; its name makes the call safe to repeat")
-    make_rows([], dict(same))  # It checks the options' names, also if there is no part.
-    rows: list[Row] = []
-    for body in islice(bodies, BATCH_PARTS_MAX + 1):
-        rows.append(
-            replace(rows[0], body=checked_body(body)) if rows
-            else make_rows([body], dict(same), queue._wall)[0]
-        )  # fmt: skip
-    if len(rows) > BATCH_PARTS_MAX:
-        raise TooLarge(f"a batch has at most {BATCH_PARTS_MAX:,} parts; make each part larger")
-    if sum(1 for _ in _puts(rows, 0)) > BATCH_RANGES_MAX // 2:  # A repeat may split them otherwise.
-        raise TooLarge("the parts of this batch are too large; store them, and put references")
-    return rows
+    async def put_batch(
+        self, name: str, bodies: Iterable[bytes], then: bytes | None, same: dict[str, Any]
+    ) -> list[int]:
+        """Store the parts that are not yet stored, and return the ids of all.
 
+        `same` has the options of `put`. Every part is checked before any is stored.
+        """
+        wait = same.pop("block", True), same.pop("timeout", None)
+        rows, is_at = self._parts(bodies, same), same.get("at") is not None
+        last = None if then is None else self._then(then, same)
+        name = identifier("batch", name)
+        opening = OpenBatch(self.queue, name, len(rows), _digest(rows, last), last)
+        while True:
+            opened = await self._open(opening)
+            ids = [one for first, count in opened.ranges for one in range(first, first + count)]
+            if not opened.is_incomplete:
+                return ids
+            for some in _puts(rows, len(ids)):
+                options = (RowOptions(is_at=True),) * len(some) if is_at else ()
+                if not (stored := await self.put(some, *wait, True, options, (name, len(ids)))):
+                    break  # The batch was cancelled, or a repeat of this call has got further.
+                ids += stored
+            else:
+                return ids
 
-def _then(queue: AsyncQueue, body: Any, same: dict[str, Any]) -> Row:
-    """It has no delay and no ttl, so that it always runs."""
-    options = {name: same[name] for name in same if name in ("priority", "group", "headers")}
-    return make_rows([queue._encode(body) if queue._encode else body], options, queue._wall)[0]
+    def _parts(self, bodies: Iterable[bytes], same: dict[str, Any]) -> list[Row]:
+        if same.get("dedup_id") is not None:
+            raise ValueError("a batch takes no dedup_id; its name makes the call safe to repeat")
+        [model] = make_rows([b""], dict(same), self.wall)
+        given = islice(bodies, BATCH_PARTS_MAX + 1)
+        rows = [replace(model, body=checked_body(body)) for body in given]
+        if len(rows) > BATCH_PARTS_MAX:
+            raise TooLarge(f"a batch has at most {BATCH_PARTS_MAX:,} parts; make each part larger")
+        if sum(1 for _ in _puts(rows, 0)) > BATCH_RANGES_MAX:
+            raise TooLarge("the parts of this batch are too large; store them, and put references")
+        return rows
 
+    def _then(self, body: bytes, same: dict[str, Any]) -> Row:
+        """It has no delay and no ttl, so that it always runs."""
+        options = {name: same[name] for name in same if name in ("priority", "group", "headers")}
+        return make_rows([body], options, self.wall)[0]
 
-async def _open(queue: AsyncQueue, opening: OpenBatch) -> BatchOpened:
-    if is_missing(result := await queue._channel.request(Call(PLUGIN, opening, key=queue.name))):
-        await queue._declare(again=True)
-        result = await queue._channel.request(Call(PLUGIN, opening, key=queue.name))
-    if type(result) is Failure and result.code is Code.NO_ROOM:  # A retry would not help.
-        raise Full(result.text)
-    opened = expect(result, BatchOpened)
-    if (opened.total, opened.digest) != (opening.total, opening.digest):
-        raise ValueError(
-            f"the queue {queue.name!r} has a batch {opening.name!r} with other parts, and remembers"
-            " it for a day after it has finished; repeat that call exactly, or use another name"
-        )
-    return opened
+    async def _open(self, opening: OpenBatch) -> BatchOpened:
+        result = await self.channel.request(Call(PLUGIN, opening, key=self.queue))
+        if is_missing(result):
+            await self.declare()
+            result = await self.channel.request(Call(PLUGIN, opening, key=self.queue))
+        if type(result) is Failure and result.code is Code.NO_ROOM:  # A retry would not help.
+            raise Full(result.text)
+        opened = expect(result, BatchOpened)
+        if (opened.total, opened.digest) != (opening.total, opening.digest):
+            raise ValueError(
+                f"the queue {self.queue!r} has a batch {opening.name!r} with other parts, which it"
+                " remembers for a day after the end; repeat that call exactly, or use another name"
+            )
+        return opened
 
 
 def _digest(rows: Sequence[Row], then: Row | None) -> int:
@@ -140,18 +144,18 @@ def _puts(rows: Sequence[Row], start: int) -> Iterator[tuple[Row, ...]]:
         start += len(some)
 
 
-async def read_batch(queue: AsyncQueue, name: str) -> BatchStatus | None:
-    query = GetBatch(queue.name, identifier("batch", name))
-    found: FoundBatch = await queue._request(query, FoundBatch)
+async def read_batch(channel: Channel, queue: str, name: str) -> BatchStatus | None:
+    query = GetBatch(queue, identifier("batch", name))
+    found = expect(await channel.request(Call(PLUGIN, query, key=queue)), FoundBatch)
     return None if found.batch is None else status_of(found.batch)
 
 
 class BatchWatcher(AsyncIterator[BatchStatus]):
     """The `watch_batch` stream."""
 
-    def __init__(self, queue: AsyncQueue, name: str) -> None:
-        self._channel = queue._channel
-        self._query = GetBatch(queue.name, identifier("batch", name), None, LINGER_US)
+    def __init__(self, channel: Channel, queue: str, name: str) -> None:
+        self._channel = channel
+        self._query = GetBatch(queue, identifier("batch", name), None, LINGER_US)
         self._is_finished = False
 
     async def __anext__(self) -> BatchStatus:

@@ -85,7 +85,7 @@ from ..progress import Progress
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
-from .batches import BatchStatus, BatchWatcher, put_batch, read_batch
+from .batches import BatchStatus, BatchWatcher, Producer, read_batch
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
@@ -316,7 +316,10 @@ class AsyncQueue(Named):
         if batch is not None:
             if keys is not None or if_exists != "keep":
                 raise ValueError("the parts of a batch take no keys; its name identifies them")
-            return list(map(str, await put_batch(self, batch, bodies, then, dict(same))))
+            last = then if then is None or self._encode is None else self._encode(then)
+            declare = partial(self._declare, again=True)
+            producer = Producer(self._channel, self.name, self._wall, self._put, declare)
+            return list(map(str, await producer.put_batch(batch, bodies, last, dict(same))))
         if then is not None:
             raise ValueError("then= needs batch=, a name by which the call can be repeated")
         block, timeout = same.pop("block", True), same.pop("timeout", None)
@@ -603,14 +606,14 @@ class AsyncQueue(Named):
 
     async def batch(self, name: str) -> BatchStatus | None:
         """Return the counts of a batch, or None. A finished batch is remembered for a day."""
-        return await read_batch(self, name)
+        return await read_batch(self._channel, self.name, name)
 
     def watch_batch(self, name: str) -> AsyncIterator[BatchStatus]:
         """Iterate over the counts of a batch: the present ones, and the newest after each change.
 
         It ends with those of the finished batch. Raises KeyError if the queue has no such batch.
         """
-        return BatchWatcher(self, name)
+        return BatchWatcher(self._channel, self.name, name)
 
     async def reschedule(
         self,

@@ -9,10 +9,11 @@ from click.testing import CliRunner
 
 import coterie
 from coterie.__main__ import cli
-from coterie.clients.queues import batches
 
 from support.clusters import new_cluster
 from support.http_client import http_request
+
+PARTS = range(1_002)
 
 
 @pytest.fixture
@@ -24,12 +25,11 @@ def counts(status):
     return status.total, status.done, status.dead, status.cancelled, status.finished
 
 
-def half_put(queue, monkeypatch, **options):
-    """Its producer gets `Full` after four of six parts."""
-    monkeypatch.setattr(batches, "PARTS_PER_PUT", 2)
-    queue.configure(max_length=4)
+def half_put(queue, **options):
+    """Its producer gets `Full` before the last two parts."""
+    queue.configure(max_length=1_000)
     with pytest.raises(coterie.Full):
-        queue.put_many(range(6), batch="b", then="merge", **options)
+        queue.put_many(PARTS, batch="b", then="merge", **options)
     queue.configure(max_length=None)
 
 
@@ -59,24 +59,24 @@ def test_a_redriven_part_is_waited_for(queue):
     assert [one.body for one in queue.peek(9)] == [0]
 
 
-def test_a_repeat_completes_a_batch(queue, cluster, monkeypatch):
-    half_put(queue, monkeypatch)
-    queue.ack_many(queue.get_many(4))
-    assert queue.batch("b").stored == 4 and queue.qsize() == 0
+def test_a_repeat_completes_a_batch(queue, cluster):
+    half_put(queue)
+    queue.purge()
+    assert queue.batch("b").stored == 1_000 and queue.qsize() == 0
     why = ["queue", "why", queue.name, "--endpoints", cluster.endpoints[0]]
-    assert "The batch “b” has only 4 of its 6 parts" in CliRunner().invoke(cli, why).output
+    assert "The batch “b” has only 1,000 of its 1,002 parts" in CliRunner().invoke(cli, why).output
     with ThreadPoolExecutor(3) as pool:
-        calls = [pool.submit(queue.put_many, range(6), batch="b", then="merge") for _ in range(3)]
+        calls = [pool.submit(queue.put_many, PARTS, batch="b", then="merge") for _ in range(3)]
     assert len({tuple(call.result()) for call in calls}) == 1
-    assert [one.body for one in queue.peek(9)] == [4, 5]
+    assert [one.body for one in queue.peek(9)] == [1_000, 1_001]
 
 
-def test_a_cancel_stops_the_parts_that_run_and_those_that_are_not_stored(queue, monkeypatch):
-    half_put(queue, monkeypatch, group="tenant")
+def test_a_cancel_stops_the_parts_that_run_and_those_that_are_not_stored(queue):
+    half_put(queue, group="tenant")
     running = queue.get()
-    assert queue.cancel(batch="b", running=True) == 6
-    assert len(queue.put_many(range(6), batch="b", then="merge")) == 4
-    assert counts(queue.batch("b")) == (6, 0, 0, 5, False)
+    assert queue.cancel(batch="b", running=True) == 1_002
+    assert len(queue.put_many(PARTS, batch="b", then="merge")) == 1_000
+    assert counts(queue.batch("b")) == (1_002, 0, 0, 1_001, False)
     running.nack()
     assert [(one.body, one.group) for one in queue.peek(9)] == [("merge", "tenant")]
 
