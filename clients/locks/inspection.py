@@ -29,6 +29,9 @@ T = TypeVar("T")
 FORCED_MAX = 1_000
 """Holders revoked per command."""
 
+ENDING_KINDS = ("released", "expired", "forced", "aborted")
+"""The events that end a held claim."""
+
 
 class Claimant(NamedTuple):
     """A holder or waiter: its client name, session id, claim number and mode."""
@@ -62,8 +65,11 @@ class LockEvent(NamedTuple):
 
     `kind` is "granted", "released", "waiting", "withdrawn", "upgraded", "downgraded", "aborted"
     (deadlock victim), "expired" (session or timeout ended), "forced" or "listed". Each current
-    holder is "listed" when the stream starts, or restarts after a gap. `number` is the claim
-    number; `token` is 0 if the claim is not held.
+    holder is "listed" when the stream starts. `number` is the claim number; `token` is 0 if the
+    claim is not held.
+
+    A stream that falls far behind skips events. It then reports the holders that have left as
+    "released" and the waiters as "withdrawn", and lists the current holders again.
 
     ```python
     for event in client.watch_locks("orders/"):
@@ -157,19 +163,39 @@ class Watcher(AsyncIterator[LockEvent]):
         self._prefix = prefix
         self._revision: int | None = None
         self._ready: deque[LockEvent] = deque()
+        self._open: dict[tuple[str, int], LockEvent] = {}
+        """By lock and claim number, the last event of each claim whose end is not yet reported."""
 
     async def __anext__(self) -> LockEvent:
         while not self._ready:
             if self._revision is None:
                 locks, start = await self._inspector.listed(self._prefix)
-                events = [_listed(lock, holder) for lock in locks for holder in lock.holders]
+                events = self._ended_in_gap(locks)
+                events += [_listed(lock, holder) for lock in locks for holder in lock.holders]
                 self._revision = start
             else:
                 batch = await self._inspector.events(self._prefix, self._revision)
                 events = [LockEvent(*event) for event in batch.events if batch.complete]
                 self._revision = batch.revision if batch.complete else None
             self._ready += events  # no call since `_revision` was set, so no interrupt either
+        self._note(self._ready[0])
         return self._ready.popleft()
+
+    def _note(self, event: LockEvent) -> None:
+        # A withdrawn upgrade has a token, and its claim is still held.
+        if event.kind in ENDING_KINDS or (event.kind == "withdrawn" and not event.token):
+            self._open.pop((event.name, event.number), None)
+        else:
+            self._open[event.name, event.number] = event
+
+    def _ended_in_gap(self, locks: list[LockInfo]) -> list[LockEvent]:
+        """Return an ending event for each reported claim that the listing does not have."""
+        listed = {(lock.name, one.number) for lock in locks for one in lock.holders + lock.waiters}
+        return [
+            event._replace(kind="released" if event.token else "withdrawn")
+            for claim, event in self._open.items()
+            if claim not in listed
+        ]
 
 
 def _has_news(batch: LockEvents) -> bool:
