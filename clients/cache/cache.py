@@ -54,7 +54,7 @@ from ..progress import Progress
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
-from ..runtime.sync_api import blocking
+from ..runtime.sync_api import BlockingIterator, blocking
 from .bulk_reads import BulkRead
 from .bulk_writes import FEW_KEYS, Many, split
 from .counts import Count, CountSender, plain_count, recent_count
@@ -78,6 +78,7 @@ from .requests import (
 )
 from .settings import DECLARED_MAX, RequestedSettings, declare, delete_settings, wanted
 from .stats import cluster_stats, line_states
+from .watching import EntryWatcher, ValueWatcher
 from .write_backs import WriteBacks
 
 T = TypeVar("T")
@@ -203,6 +204,21 @@ class AsyncCache(Named):
             return entry
         stored = await self._channel.request(node_read(self.name, key, False), True)
         return self._entry_of(key, expect(stored, mesi.Entry))._replace(state=mesi.MODIFIED)
+
+    def watch(self, key: str) -> AsyncIterator[Any]:
+        """Iterate over a key's current value, and then its newest one after each change.
+
+        It yields None for a key that is absent, deleted or expired. It may skip values, but never
+        goes back and always arrives at the last one. It waits out outages, and delays no writer.
+        """
+        return ValueWatcher(self._watch_entries(key), self._value_of)
+
+    def _watch_entries(self, key: str) -> EntryWatcher:
+        return EntryWatcher(self._channel, (self.name, key), self._declare_wanted)
+
+    async def _declare_wanted(self) -> None:
+        if self._wanted:
+            await self._declare(self._wanted)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
@@ -890,6 +906,15 @@ class Cache(Named, MutableMapping[str, Any]):
     _next_page = blocking(AsyncCache._next_page)
     __hash__ = object.__hash__
     __eq__ = object.__eq__
+
+    def watch(self, key: str) -> Iterator[Any]:
+        """Iterate over a key's current value, and then its newest one after each change, until the
+        client closes.
+
+        It yields None for a key that is absent, deleted or expired. It may skip values, but never
+        goes back and always arrives at the last one. It waits out outages, and delays no writer.
+        """
+        return BlockingIterator(self._channel, self._impl.watch(key))
 
     def memoize(
         self, ttl: Duration | None = None, *, key: Callable[..., Any] | None = None

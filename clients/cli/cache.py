@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -23,7 +25,7 @@ from .common import (
     read_argument,
     table,
 )
-from .values import Seconds
+from .values import Count, Seconds
 
 if TYPE_CHECKING:
     from ..cache.cache import Cache
@@ -51,7 +53,7 @@ class Missing(Failed):
 
 @click.group()
 def cache() -> None:
-    """List caches, and read, write and trace their entries."""
+    """List caches, and read, write, watch and trace their entries."""
 
 
 @cache.command()
@@ -152,6 +154,29 @@ def get(name: str, key: str, as_json: bool) -> None:
             echo_json(shown)
             return
         echo_bytes(entry.value)
+
+
+@cache.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("key")
+@click.option("-n", "--count", type=Count(min=1), help="Exit after this many values.")
+@json_option("Print one JSON object per line.")
+def watch(name: str, key: str, count: int | None, as_json: bool) -> None:
+    """Print the value of KEY, and then its newest one after each change, until Ctrl-C.
+
+    An absent key prints an empty line and a note, or a `value` of null with --json.
+    """
+    with opened_cache(name) as found:
+        found.get(key)  # fails if there is no leader; the watch would wait
+        for value in islice(found.watch(key), count):
+            if as_json:
+                echo_json({"value": None} if value is None else bytes_field("value", value))
+            else:
+                if value is None:
+                    note(f"no {key!r} in {name!r}")
+                echo_bytes(value or b"", newline=True)
+            sys.stdout.flush()
 
 
 @cache.command()

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from bisect import bisect_right
-from collections.abc import AsyncIterator
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
 
 from ...clients.core.topics.records import Subscriber
-from ...clients.errors import CoterieError
+from ...clients.errors import Busy, CoterieError
 from ...clients.runtime.driver import Driver
 from ...clients.topics import AsyncSubscription, TopicMessage
 from ...protocols.allowances import Allowance
+from .http.event_source import PART_BYTES
 
 BUFFER_LENGTH = 1_000
 BUFFER_BYTES = 1 << 20
@@ -23,12 +25,15 @@ BUFFER_BYTES = 1 << 20
 
 
 class StreamBuffers:
-    """Bounds the memory of the recent messages that all event streams read."""
+    """Bounds the memory of the recent messages that all event streams read, and of the values that
+    they are sending."""
 
     def __init__(self, allowance: Allowance) -> None:
         self._allowance = allowance
         self._sizes: dict[Recent, int] = {}
         """The bytes that each topic keeps, the one with the oldest last message first."""
+        self._senders: Counter[int] = Counter()
+        """How many streams are sending each value, by its `id`."""
         self._total_bytes = 0
         allowance.count(lambda: self._total_bytes)
 
@@ -37,12 +42,33 @@ class StreamBuffers:
         self.forget(recent)
         first, last = recent.kept.buffer[0], recent.kept.buffer[-1]
         size = last.offset + len(last.body) - first.offset
+        self._make_room(size)
+        self._sizes[recent] = size
+        self._total_bytes += size
+
+    def _make_room(self, size: int) -> None:
         while self._sizes and not self._allowance.fits(size):
             quietest = next(iter(self._sizes))
             quietest.kept.buffer.clear()
             self.forget(quietest)
-        self._sizes[recent] = size
-        self._total_bytes += size
+
+    @contextlib.contextmanager
+    def hold(self, value: bytes) -> Iterator[None]:
+        """Count a value while a stream sends it. Raises `Busy` if others leave it no room."""
+        key, size = id(value), len(value)  # The streams that one read has woken share its value.
+        if key not in self._senders:
+            self._make_room(size)
+            if self._senders and size > PART_BYTES and not self._allowance.fits(size):
+                raise Busy("too many large values wait for slow event streams; use another node")
+            self._total_bytes += size
+        self._senders[key] += 1
+        try:
+            yield
+        finally:
+            self._senders[key] -= 1
+            if not self._senders[key]:
+                del self._senders[key]
+                self._total_bytes -= size
 
     def forget(self, recent: Recent) -> None:
         self._total_bytes -= self._sizes.pop(recent, 0)

@@ -17,6 +17,7 @@ from .messages import (
     READS_MAX,
     SLIDING,
     CheckCount,
+    CheckWatches,
     Clear,
     Configure,
     Count,
@@ -58,7 +59,7 @@ def validate(operation: Any) -> Failure | None:
         return None if good else BAD_NAME
     if type(operation) is CheckCount:
         return validate(operation.count)
-    if type(operation) is ListCaches:
+    if type(operation) in (ListCaches, CheckWatches):
         return None
     if not hasattr(operation, "cache"):
         return _UNSUPPORTED  # A cancellation, or a query meant for group 0.

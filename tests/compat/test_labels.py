@@ -56,6 +56,7 @@ LABELS = {
         SetMany DeleteMany WrittenMany
         Count Counted CheckCount
         MarkUsed
+        WatchKey WatchedKey - CheckWatches WatchesChecked
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

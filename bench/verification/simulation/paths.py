@@ -129,6 +129,7 @@ PATHS = {
     "prefix_pages": "a listing by prefix took several pages",
     "lease_wait": "a write waited for the lease of a silent holder to expire",
     "revalidation": "a cacher served a line again after its lease had expired",
+    "watched_change": "a watch yielded a key's new value",
     "missed_invalidation": "a write passed over a holder without a lease",
     "handover": "a new home took over from its predecessor in a planned transfer",
     "renounced_takeover": "a new home served early, because all holders renounced their leases",

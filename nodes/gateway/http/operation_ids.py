@@ -62,6 +62,7 @@ OPERATION_IDS = {
     "POST /api/queue/unschedule": "deleteSchedule",
     "GET /api/caches": "searchCaches",
     "GET /api/cache/line": "inspectKey",
+    "GET /api/cache/watch": "watchKey",
     "POST /api/cache/get": "getKeys",
     "POST /api/cache/set": "setKeys",
     "POST /api/cache/delete": "deleteKeys",

@@ -67,6 +67,7 @@ PERMISSIONS = {
     "/api/queue/unschedule": RULES,
     "/api/cache/line": RULES,
     "/api/cache/get": RULES,
+    "/api/cache/watch": RULES,
     "/api/cache/set": RULES,
     "/api/cache/delete": RULES,
     "/api/cache/incr": RULES,

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import codecs
 from collections.abc import AsyncGenerator, Iterator
 
 import msgspec
@@ -13,7 +11,7 @@ from ....clients.errors import CoterieError
 from ....clients.topics import AsyncTopic, TopicMessage
 from ..cluster import Cluster
 from ..http.errors import HttpError, to_http_error
-from ..http.event_source import EVENT_ID, EVENT_STREAM, error_event
+from ..http.event_source import EVENT_ID, EVENT_STREAM, HEARTBEAT, data_event, error_event
 from ..http.idempotency import IdempotencyCache
 from ..http.openapi import name_parameter
 from ..http.pacing import Pacer
@@ -25,10 +23,6 @@ HEARTBEAT_S = 15.0
 
 STREAMS_MAX = 512
 """Leaves a node's other requests a third of their limit."""
-
-PART_BYTES = 12 << 10
-"""A body is encoded in parts, because JSON can make it six times as large, and streams share only
-the original. A multiple of 3, so that base64 pads only the last."""
 
 NAME = name_parameter("name", "the name of the topic")
 
@@ -76,9 +70,7 @@ class TopicRoutes:
         return Response(first, headers={"Content-Type": EVENT_STREAM}, rest=events)
 
     async def _events(self, topic: AsyncTopic, *, missed: bool) -> AsyncGenerator[bytes, None]:
-        if self._streams.locked():
-            text = f"{STREAMS_MAX} event streams are open at this node; use another node"
-            raise HttpError(429, "Busy", text)
+        require_stream(self._streams)
         async with self._streams, self._shared.read(self._cluster.driver, topic.name) as reader:
             yield b": subscribed\n%b\n" % EVENT_ID
             while True:
@@ -88,7 +80,7 @@ class TopicRoutes:
                     yield error_event(to_http_error(error).body)
                     return
                 if message is None:
-                    yield b":\n\n"
+                    yield HEARTBEAT
                     continue
                 if missed:
                     message, missed = TopicMessage(message.body, missed=True), False
@@ -99,23 +91,13 @@ class TopicRoutes:
                     yield part
 
 
+def require_stream(streams: asyncio.Semaphore) -> None:
+    """Raise `HttpError` unless the node has room for another event stream."""
+    if streams.locked():
+        text = f"{STREAMS_MAX} event streams are open at this node; use another node"
+        raise HttpError(429, "Busy", text)
+
+
 def _event(message: TopicMessage) -> Iterator[bytes]:
-    body = message.body
-    is_text = _is_text(body)
-    decode = codecs.getincrementaldecoder("utf-8")().decode
-    missed = b"true" if message.missed else b"false"
-    head = b'data: {"missed":%b,"%b":"' % (missed, b"body" if is_text else b"body_base64")
-    for start in range(0, max(len(body), 1), PART_BYTES):
-        part = body[start : start + PART_BYTES]
-        part = msgspec.json.encode(decode(part))[1:-1] if is_text else base64.b64encode(part)
-        tail = b'"}\n\n' if start + PART_BYTES >= len(body) else b""
-        yield head + part + tail
-        head = b""
-
-
-def _is_text(body: bytes) -> bool:
-    try:
-        body.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+    missed = b'"missed":true' if message.missed else b'"missed":false'
+    return data_event(missed, b"body", message.body)

@@ -57,7 +57,7 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
     mode: int
     number: int
     reply_to: tuple[Request, int] | None = None
-    """The request and position of a `GetTtl` or `CheckCount`."""
+    """The request and position of a `GetTtl`, `CheckCount` or `WatchKey`."""
 
     @property
     def key(self) -> FetchKey:

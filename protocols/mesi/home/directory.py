@@ -43,6 +43,9 @@ LINGER_S = 30.0
 MISSED_MAX = 1_000
 """A session that misses more invalidations ends."""
 
+WATCHER_IDLE_S = 30.0
+"""A watcher's session ends if its client neither reads nor checks for this long."""
+
 _NOTHING = (0, 0)
 
 Route: TypeAlias = str | int
@@ -97,6 +100,32 @@ class Holder:
         a write for ever."""
         return bool(self.owes) and next(iter(self.owes.values()))[1] + GRACE_S <= now
 
+    def is_idle(self, now: float) -> bool:
+        """Whether it has no lease and is empty, or has had no lease for `IDLE_S`."""
+        return self.until + (IDLE_S if self.rows else 0.0) <= now
+
+
+class Watcher(Holder):
+    """The session of a client's watches, which never has a lease (`watchers.py`).
+
+    `notified` counts the invalidations that it was sent.
+    """
+
+    __slots__ = ("client", "notified", "used_at")
+
+    def __init__(self, client: int, session: int) -> None:
+        super().__init__(self.name_of(client), client, session)
+        self.client = client
+        self.until = self.used_at = -math.inf
+        self.notified = 0
+
+    @staticmethod
+    def name_of(client: int) -> str:
+        return f"watcher {client}"
+
+    def is_idle(self, now: float) -> bool:
+        return self.used_at + WATCHER_IDLE_S <= now
+
 
 class Owner(NamedTuple):
     """A holder whose copy may be dirty, the write that made it the owner, and its response."""
@@ -124,15 +153,31 @@ class Directory:
         """Return the cacher's session, or a new one if it has none. None if full."""
         holder = self.holders.get(name)
         if holder is None:
-            if len(self.holders) >= HOLDERS_MAX:
-                self.end_expired(now)
-                if len(self.holders) >= HOLDERS_MAX:
-                    return None
+            if self._is_full(now):
+                return None
             self.sessions += 1
             holder = self.holders[name] = Holder(name, route, self.sessions)
         holder.route = route
         holder.capacity = min(max(capacity, 0), CAPACITY_MAX)
         return holder
+
+    def watcher(self, client: int, now: float) -> Watcher | None:
+        """As `holder`, for the session of a client's watches."""
+        watcher = self.holders.get(Watcher.name_of(client))
+        if not isinstance(watcher, Watcher):
+            if self._is_full(now):
+                return None
+            self.sessions += 1
+            watcher = Watcher(client, self.sessions)
+            self.holders[watcher.name] = watcher
+        watcher.used_at = now
+        return watcher
+
+    def _is_full(self, now: float) -> bool:
+        """Whether there is no room for a session, even after ending those without a lease."""
+        if len(self.holders) >= HOLDERS_MAX:
+            self.end_expired(now)
+        return len(self.holders) >= HOLDERS_MAX
 
     def state(self, holder: Holder, name: Name) -> str:
         """The strongest state in which a recorded holder may have the line."""
@@ -184,6 +229,10 @@ class Directory:
         if alone:
             self.exclusive[name] = holder
         return alone
+
+    def record_watch(self, watcher: Watcher, name: Name) -> None:
+        self.held.setdefault(name, {})[watcher] = None
+        watcher.rows[name], watcher.free[name] = _NOTHING, None
 
     def record_wipe(self, holder: Holder, cache: str, as_of: int) -> None:
         """Add a row that stands for all of the holder's lines of a cache."""
@@ -281,9 +330,8 @@ class Directory:
         self._end_lingering(math.inf)
 
     def end_idle(self, now: float) -> None:
-        """End the sessions without a lease that are empty, or have been idle for `IDLE_S`."""
         for holder in list(self.holders.values()):
-            if holder.until + (IDLE_S if holder.rows else 0.0) <= now:
+            if holder.is_idle(now):
                 self.end(holder)
         self._end_lingering(now)
 

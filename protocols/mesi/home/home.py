@@ -29,6 +29,7 @@ from ..messages import (
     Add,
     Cas,
     CheckCount,
+    CheckWatches,
     DecideSettings,
     DropSettings,
     Entry,
@@ -44,6 +45,8 @@ from ..messages import (
     Set,
     Sized,
     Ttl,
+    WatchesChecked,
+    WatchKey,
     Written,
 )
 from ..quotas import Quotas
@@ -58,6 +61,7 @@ from .listings import Listings
 from .outbox import Outbox, Publish, Send
 from .router import Router
 from .takeover import Takeover
+from .watchers import Watchers
 from .writes import WriteScheduler
 
 FETCHES_MAX = 100_000
@@ -149,7 +153,8 @@ class Home:
         self.holder_list = HolderList(self, self.directory, own_cacher)
         self.takeover = Takeover(self, send)
         self.outbox = Outbox(group, term, self.directory, self.holder_list, replies, send, publish)
-        self.invalidations = InvalidationTracker(self.directory, self.outbox)
+        self._watchers = Watchers(port, group, term, self.directory)
+        self.invalidations = InvalidationTracker(self.directory, self.outbox, self._watchers)
         self._memory = memory or Memory()
         self.backend = Router(self, backend(self), quotas or Quotas(port, self._memory))
         machine.on_evicted = self.evicted
@@ -308,8 +313,11 @@ class Home:
             self._line_requests[first] = self._line_requests.pop(first)
         queries = []
         for request, position in read.queries:
-            if isinstance(query := request.operations[position], GetTtl | CheckCount):
+            if isinstance(query := request.operations[position], GetTtl | CheckCount | WatchKey):
                 self._read_key(request, position, (query.cache, query.key))
+            elif type(query) is CheckWatches:
+                reached = self._watchers.check(request.client, query.count)
+                self._replies.add(request, position, WatchesChecked(reached))
             else:
                 queries.append((request, position))
         if queries:
@@ -470,6 +478,8 @@ class Home:
                 result = retry_later(failure)
             elif type(query := request.operations[position]) is CheckCount:
                 result = counts.check(query.count, value, ttl_us, version)
+            elif type(query) is WatchKey:
+                result = self._watchers.on_read(request.client, query, version, value, ttl_us)
             self._replies.add(request, position, result)
             return
         self.counts["fetches"] += 1
@@ -502,7 +512,7 @@ class Home:
 
     def revoke(self, name: Name) -> None:
         """Have all holders drop an unchanged line. Nothing waits for that."""
-        for holder in self.directory.held.get(name, ()):
+        for holder in list(self.directory.held.get(name, ())):
             if not holder.gone and name in holder.free:
                 self.invalidations.revoke(holder, name, self.port.now())
 

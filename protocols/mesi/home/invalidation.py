@@ -10,8 +10,9 @@ from __future__ import annotations
 import heapq
 
 from ..messages import LineRequests, Name
-from .directory import Directory, Holder
+from .directory import Directory, Holder, Watcher
 from .outbox import Outbox
+from .watchers import Watchers
 
 RESEND_S, RESEND_MAX_S = 0.05, 0.2
 """First and longest delay before an unacknowledged invalidation is resent."""
@@ -45,12 +46,13 @@ class Invalidation:
 class InvalidationTracker:
     """At most one invalidation per name. Event methods return the names they completed."""
 
-    def __init__(self, directory: Directory, outbox: Outbox) -> None:
+    def __init__(self, directory: Directory, outbox: Outbox, watchers: Watchers) -> None:
         self.counts = dict.fromkeys(("invalidated", "acknowledged", "resent", "lease_waits"), 0)
         self.private = False
         """Clients get no broadcasts, and must hear only of caches that they have read."""
         self._directory = directory
         self._outbox = outbox
+        self._watchers = watchers
         self._active: dict[Name, Invalidation] = {}
         self._timers: list[tuple[float, int, Invalidation]] = []
         self._timer_id = 0
@@ -69,6 +71,8 @@ class InvalidationTracker:
         for holder in recorded:
             if holder.until > now:
                 holders.append(holder)
+            elif type(holder) is Watcher:
+                self._watchers.invalidate(holder, name)
             else:
                 directory.miss(holder, name, floor)
         invalidation = self._active[name] = Invalidation(name, floor, holders)
@@ -103,6 +107,9 @@ class InvalidationTracker:
 
     def revoke(self, holder: Holder, name: Name, now: float) -> None:
         """Invalidate one holder's copy of a line that has not changed."""
+        if type(holder) is Watcher:
+            self._watchers.invalidate(holder, name)
+            return
         floor = holder.rows[name][1] + 1
         self._directory.owe(holder, name, floor, now)
         self._outbox.to_holder(holder).owed[name] = floor

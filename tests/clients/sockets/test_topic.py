@@ -10,9 +10,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coterie import TopicMessage
+from coterie import Busy, TopicMessage
 from coterie.clients.core.topics.records import Subscriber
 from coterie.nodes.gateway import server, shared_topics
+from coterie.nodes.gateway.http.event_source import PART_BYTES
 from coterie.nodes.gateway.routes import topics
 from coterie.protocols.allowances import Allowance
 
@@ -45,7 +46,7 @@ def event_stream(url, name):
             yield (json.loads(row[5:]) for row in response if row.startswith(b"data:"))
 
 
-@pytest.mark.parametrize("size", [0, 1, topics.PART_BYTES, topics.PART_BYTES + 1, 200_000])
+@pytest.mark.parametrize("size", [0, 1, PART_BYTES, PART_BYTES + 1, 200_000])
 @pytest.mark.parametrize("unit", [b"\0", 'a€"\n😀x'.encode(), b"\xff"])
 def test_an_event_is_encoded_in_small_parts(unit, size):
     body = unit * -(-size // len(unit))
@@ -106,10 +107,19 @@ def test_the_quietest_topics_give_up_their_buffers_and_flag_the_loss():
     asyncio.run(main())
 
 
+def test_the_values_that_streams_are_sending_are_bounded():
+    buffers, shared = shared_topics.StreamBuffers(Allowance(150_000)), bytes(100_000)
+    with buffers.hold(shared), buffers.hold(shared), buffers.hold(b"small"), pytest.raises(Busy):
+        buffers.hold(bytes(100_001)).__enter__()
+    with buffers.hold(bytes(100_001)), buffers.hold(bytes(40_000)):
+        pass
+
+
 def test_event_streams_are_limited(cluster, name, monkeypatch):
     def check(url):
         with event_stream(url, name):
             assert http_request(url, "GET", f"/topic/{name}").status == 429
+            assert http_request(url, "GET", "/api/cache/watch?name=a&key=b").status == 429
         until(lambda: http_request(url, "HEAD", f"/topic/{name}").status == 200, "room")
 
     monkeypatch.setattr(server, "STREAMS_MAX", 1)

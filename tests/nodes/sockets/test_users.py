@@ -27,6 +27,7 @@ BODIES = {
     "/api/cache/incr": {"key": "a"},
 }
 QUERIES = {
+    "/api/cache/watch": "&key=1",
     "/api/queue/discard": "&id=1",
     "/api/queue/cancel": "&id=1",
     "/api/queue/reschedule": "&id=1&delay=0",

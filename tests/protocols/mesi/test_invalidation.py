@@ -17,7 +17,7 @@ def test_it_resends_to_a_silent_holder_until_the_lease_expires():
     open_list = SimpleNamespace(admits=lambda _: True, waiting={})
     outputs = Replies(), lambda _, to, *rest: sent.append(to), sent.append
     outbox = Outbox(1, 1, directory, open_list, *outputs)
-    tracker = InvalidationTracker(directory, outbox)
+    tracker = InvalidationTracker(directory, outbox, watchers=None)
     for cacher in "ab":
         holder = directory.holder(cacher, cacher, 10, 0.0)
         directory.extend_lease(holder, 0.0)

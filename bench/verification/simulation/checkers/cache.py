@@ -93,6 +93,11 @@ class CacheChecker(Checker):
         self._check_store()
         return self.known.get(name, 0)
 
+    @property
+    def has_store_lost_data(self) -> bool:
+        self._check_store()
+        return bool(self._lost[0])
+
     def _check_store(self) -> None:
         """Forget what is known if the external store lost data: the cache is not to blame."""
         store = self.store

@@ -15,6 +15,7 @@ from . import (
     cache,
     cache_keys,
     cache_settings,
+    cache_watches,
     counter,
     counts,
     deletions,
@@ -48,6 +49,7 @@ WORKLOADS: tuple[Workload, ...] = (
     lock_requests.start,
     counts.start,
     lasting_locks.start,
+    cache_watches.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 
