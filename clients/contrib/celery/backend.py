@@ -1,9 +1,8 @@
 # mypy: allow-untyped-calls, disable-error-code="import-untyped"
 """The Celery result backend, on two durable caches (results/caches.py).
 
-A result's `get()` polls, so its `on_message` callback can miss a state that lasts under 50 ms.
-A topic announces finished tasks, which ends the wait sooner. A group's `get()` polls every
-`interval` seconds.
+A result's `get()` watches its key, so its `on_message` callback can miss a state that is replaced
+at once. A group's `get()` polls every `interval` seconds.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from ...errors import TRANSIENT_ERRORS, TooLarge
 from .._shared.large_values import check_size
 from .._shared.workers.cancellations import Cause
 from . import _prepare_late
-from .cluster import cluster_at, stored_name
+from .cluster import cluster_at
 from .deferred import Deferred
 from .migration import deferred_writes
 from .options import refuse_slips, require_encryption
@@ -39,9 +38,8 @@ from .results.store import CHUNK_BYTES, Store
 from .results.unrun import with_whole_chain
 from .retries import Retries, WorkerStopping, install_late
 
-POLL_S = 0.05
-INTERVAL_MAX_S = 1.0
-"""The Redis backend calls `on_interval` this often, whatever the caller's `interval`."""
+INTERVAL_MIN_S, INTERVAL_MAX_S = 0.05, 1.0
+"""The Redis backend calls `on_interval` once a second, whatever the caller's `interval`."""
 READS_PER_S = 5_000
 """Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
 
@@ -189,19 +187,19 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self,
         task_id: str,
         timeout: float | None = None,
-        interval: float | None = POLL_S,
+        interval: float | None = INTERVAL_MIN_S,
         no_ack: bool = True,
         on_interval: Any = None,
         on_message: Any = None,
     ) -> Any:
-        """Poll until the task is ready, and pass each new state to `on_message`."""
+        """Wait until the task is ready, and pass each new state to `on_message`."""
         self._ensure_not_eager()
         deadline = monotonic() + (math.inf if timeout is None else timeout)
         reported = repr({"status": states.PENDING, "result": None})
         check_at = -math.inf
-        with self._cluster.announcements.listening(self._topic(task_id)) as pause:
+        meta = self.get_task_meta(task_id)
+        with self._reader.changes(bytes_to_str(self.get_key_for_task(task_id))) as changes:
             while True:
-                meta = self.get_task_meta(task_id)
                 if on_message and repr(meta) != reported:  # exceptions are never equal
                     reported = repr(meta)
                     on_message(meta)
@@ -216,7 +214,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 self._cluster.outbox.raise_failure()  # The task may never have been queued.
                 if now >= deadline:
                     raise exceptions.TimeoutError("The operation timed out.")
-                pause(min(interval or POLL_S, POLL_S, deadline - now))
+                wake_at = min(max(check_at, now + INTERVAL_MIN_S), now + INTERVAL_MAX_S, deadline)
+                if changes.wait(wake_at - now) or wake_at == deadline:
+                    meta = self.get_task_meta(task_id)
 
     def _check_parents(self, on_interval: Any, interval: float) -> float:
         """Call `on_interval`, and return when it is due again."""
@@ -256,9 +256,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             unfinished.discard(part[0])
             yield part
 
-    def _topic(self, task_id: str) -> str:
-        return stored_name(f"celery.results.{bytes_to_str(task_id)}", self._cluster.prefix)
-
     def _get_task_meta_for(self, task_id: str) -> Any:
         # If this read fails before a redelivered task starts, Celery fails the task unrun.
         if self.app.conf.worker_deduplicate_successful_tasks and not current_task:
@@ -293,12 +290,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if len(value) > CHUNK_BYTES:
             _check_size(ensure_bytes(self.encode(result)))
         try:
-            self.store_state(task_id, value, state, getattr(request, "task", None))
+            self.store_state(task_id, value, state)
         except TooLarge as error:
             raise EncodeError(str(error)) from error  # as in `_check_size`
         return result
 
-    def store_state(self, task_id: str, value: Any, state: str, task_name: str | None) -> None:
+    def store_state(self, task_id: str, value: Any, state: str) -> None:
         """Store a task's encoded state unless it has succeeded."""
         if self._custom_set:
             self._retries.call(self._store_through_set, task_id, value, state)
@@ -307,8 +304,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             # Celery stores RETRY after its send. By then a cancelled job may have been ended.
             stays = self._is_cancelled if state == states.RETRY else None
             self._caches.advance_state(key, ensure_bytes(value), self._expires_for(state), stays)
-        if state in states.READY_STATES:
-            self._cluster.announcements.announce(self._topic(task_id), task_name)
 
     def _store_through_set(self, task_id: str, value: Any, state: str) -> None:
         if super()._get_task_meta_for(task_id)["status"] != states.SUCCESS:

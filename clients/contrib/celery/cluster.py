@@ -16,7 +16,6 @@ from .._shared.breaker import Breaker
 from .._shared.names import valid_name
 from .._shared.site import RESULT_SETTINGS, PerUrl, Site
 from .._shared.urls import QUEUE_DEFAULTS
-from .announcements import Announcements
 from .clock import Stopwatch
 from .outbox import Outbox
 
@@ -70,7 +69,6 @@ class Cluster:
         self.breaker = _breaker_for(topology)
         self.stopwatch = Stopwatch(topology, self.breaker)
         self.outbox = Outbox(self.client._channel, self.breaker)
-        self.announcements = Announcements(self.client._channel)
         self.unprefixed = self
 
     def with_keyprefix(self, keyprefix: str) -> Cluster:

@@ -15,12 +15,13 @@ from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.counts import Count
 from ...cache.keys import key as stored_key
+from .._shared.changes import Changes
 from .._shared.migration.results import EarlierResults
 from .._shared.site import site_at
 from .._shared.workers.jobs import text_of
 from .._shared.workers.waiting import STORING
 from .barriers import FIRST_ID, Barriers
-from .cluster import call, current, finishing, in_worker, poll
+from .cluster import call, current, finishing, in_worker, wait_for
 
 _NOTHING = 0, ()
 """The value of a count without additions."""
@@ -50,7 +51,8 @@ class CoterieResultBackend(ResultBackend):
         def read() -> Any:
             return self._earlier.get(name) or self._reader.get(name)
 
-        if not (data := poll(read, wait_ms if block else 0)):
+        changes = Changes((self._earlier.cache, name), (self._reader, name))
+        if not (data := wait_for(read, changes, wait_ms if block else 0)):
             raise (ResultTimeout if block else ResultMissing)(message)
         return self.unwrap_result(self.encoder.decode(data))  # type: ignore[no-untyped-call]
 
@@ -144,7 +146,8 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
         return False
 
     def wait(self, key: str, timeout: int | None) -> bool:
-        return poll(lambda: stored_key(key) in self.cache, timeout)
+        name = stored_key(key)
+        return wait_for(lambda: name in self.cache, Changes((self.cache, name)), timeout)
 
     def wait_notify(self, key: str, ttl: int) -> None:
         call(lambda: self.cache.set(stored_key(key), _NOTHING, ttl=ttl / 1000))

@@ -10,10 +10,9 @@ from typing import Any, TypeVar
 
 import dramatiq
 
+from .._shared.changes import Changes
 from .._shared.workers.waiting import OUTAGE_ERRORS, ROOM_WAIT_S, Patience
 from . import threads
-
-FIRST_POLL_S, POLL_MAX_S = 0.005, 0.1
 
 T = TypeVar("T")
 
@@ -58,11 +57,10 @@ def call(function: Callable[[], T], *, may_wait: bool = True) -> T:
         raise
 
 
-def poll(read: Callable[[], T], timeout_ms: float | None) -> T:
+def wait_for(read: Callable[[], T], changes: Changes, timeout_ms: float | None) -> T:
     """Return the first true value of `read`, or its last value when the time is up."""
     deadline = time.monotonic() + (float("inf") if timeout_ms is None else timeout_ms / 1000)
-    pause_s = FIRST_POLL_S
-    while not (value := call(read)) and (left_s := deadline - time.monotonic()) > 0:
-        time.sleep(min(pause_s, left_s))
-        pause_s = min(2 * pause_s, POLL_MAX_S)
+    with changes:
+        while not (value := call(read)) and (left_s := deadline - time.monotonic()) > 0:
+            changes.wait(left_s)
     return value

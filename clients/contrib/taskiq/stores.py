@@ -19,6 +19,7 @@ from ...arguments import to_seconds
 from ...cache.cache import AsyncCache
 from ...cache.keys import key
 from ...errors import CoterieError, TooLarge
+from .._shared.changes import Changes
 from .._shared.migration.results import AsyncEarlierResults
 from .._shared.site import Site
 from .._shared.workers.waiting import STORING, WORKER, Patience, logger
@@ -73,6 +74,10 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     async def is_result_ready(self, task_id: str) -> bool:
         return await self._read("results", task_id) is not None
 
+    def changes(self, task_id: str) -> Changes:
+        """Return what wakes a caller that waits for this task's result."""
+        return Changes((self._kept("results"), key(task_id)), (self._reader(), key(task_id)))
+
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
         if (data := await self._read("results", task_id)) is None:
             raise ResultIsMissingError
@@ -105,15 +110,17 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     def _recent(self) -> AsyncCache:
         return self._site.async_result_cache("taskiq.results")
 
+    def _reader(self) -> AsyncCache:
+        """As `_recent`, but without its settings, because only a write creates the cache."""
+        return self._site.async_cache(f"taskiq.results{RESULTS_SUFFIX}")
+
     def _kept(self, kind: str) -> AsyncCache:
         return self._site.async_cache(f"taskiq.{kind}")
 
     async def _read(self, kind: str, task_id: str) -> bytes | None:
         async def read() -> bytes | None:
             earlier = await AsyncEarlierResults(self._kept(kind)).get(key(task_id))
-            # Without its settings, because only a write creates the cache.
-            recent = self._site.async_cache(f"taskiq.results{RESULTS_SUFFIX}")
-            return earlier or await recent.get(_name_of(kind, task_id))
+            return earlier or await self._reader().get(_name_of(kind, task_id))
 
         return await Patience(in_worker()).call_async(read)
 

@@ -12,6 +12,8 @@ from taskiq import AsyncTaskiqDecoratedTask
 from taskiq.brokers.shared_broker import SharedDecoratedTask
 from taskiq.kicker import AsyncKicker
 
+from .waiting import watched
+
 DELAY_IS_GIVEN = "_delay_is_given"
 
 
@@ -27,6 +29,9 @@ class _Kicker(AsyncKicker[Any, Any]):
         if "delay" in labels and "delay" in self.labels:
             labels[DELAY_IS_GIVEN] = True
         return super().with_labels(**labels)
+
+    async def kiq(self, *args: Any, **kwargs: Any) -> Any:
+        return watched(await super().kiq(*args, **kwargs))
 
 
 @functools.cache

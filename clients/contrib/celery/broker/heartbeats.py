@@ -20,12 +20,14 @@ from ....errors import CoterieError, PermissionDenied
 from ....runtime.channel import Channel, on_loop
 from ....runtime.sync_api import blocking
 from ....topics import AsyncSubscription, AsyncTopic
-from ..announcements import REFUSED_S
 from ..cluster import Cluster, stored_name
 from ..retries import in_worker
 from ..routing.topology import Topology
 
 logger = logging.getLogger("coterie.celery")
+
+REFUSED_S = 300.0
+"""How long a refusal is believed. Asking each time would fill the nodes' audit log."""
 
 HEARTBEAT = "worker.heartbeat"
 SUBSCRIBED = "coterie:subscribed-to-heartbeats"

@@ -48,7 +48,7 @@ def store(backend: Any, target: str, body: bytes) -> None:
         request = Context(record["request"], chord=_unpack(app, record["body"]))
         backend.chord_of(request.group).end_part(request, state, result, record["cancels"])
     else:
-        backend.store_state(record["task_id"], backend.encode(record), target, None)
+        backend.store_state(record["task_id"], backend.encode(record), target)
 
 
 def _unpack(app: Any, packed: list[str]) -> Any:

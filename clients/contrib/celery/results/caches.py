@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ..._shared.changes import Changes
 from .store import CHUNK_BYTES, Store
 
 UNFINISHED, READY, SUCCEEDED = range(3)
@@ -32,6 +33,9 @@ class Caches(NamedTuple):
     def get_many(self, keys: list[str]) -> list[bytes | None]:
         kept, recent = self.kept.get_many_large(keys), self.recent.get_many_large(keys)
         return list(map(self._choose, kept, recent))
+
+    def changes(self, key: str) -> Changes:
+        return Changes(self.kept.locate(key), self.recent.locate(key))
 
     def _choose(self, kept: bytes | None, recent: bytes | None) -> bytes | None:
         """The kept one is newer. But Celery stores RETRY late, so a retry may have overtaken it."""

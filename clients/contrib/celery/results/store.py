@@ -39,6 +39,9 @@ class Store:
     def _call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return wait_for_room(lambda: self._retries.call(function, *args, **kwargs))
 
+    def locate(self, key: str) -> tuple[Cache, str]:
+        return self._cache, stored_name(key)
+
     def get(self, key: str) -> bytes | None:
         return self._call(self._cache.get, stored_name(key))  # type: ignore[no-any-return]
 

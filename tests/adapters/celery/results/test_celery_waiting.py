@@ -10,6 +10,7 @@ from celery.backends import base
 from celery.exceptions import TimeoutError
 
 from coterie.clients.contrib.celery import backend
+from coterie.clients.contrib.celery.results.caches import Caches
 
 PARTS = 50
 
@@ -25,11 +26,10 @@ class Caller:
             get=lambda key: self.reads.append(key) or cache.get(key),
             get_many=lambda keys: self.batches.append(len(keys)) or cache.get_many(keys),
         )
-        self.backend._cluster.announcements.listening = lambda _: contextlib.nullcontext(
-            self.advance
-        )
+        changes = SimpleNamespace(wait=lambda seconds: self.advance(seconds) or True)
+        monkeypatch.setattr(Caches, "changes", lambda *_: contextlib.nullcontext(changes))
         monkeypatch.setattr(backend, "monotonic", lambda: self.now)
-        monkeypatch.setattr(backend, "POLL_S", 0.125)
+        monkeypatch.setattr(backend, "INTERVAL_MIN_S", 0.125)
         for module in (backend, base):
             monkeypatch.setattr(module, "time", SimpleNamespace(sleep=self.advance))
         self.parts = [self.app.AsyncResult(f"part{number}") for number in range(PARTS)]
