@@ -1,7 +1,6 @@
 """A caller that waits for a result sleeps until a watch wakes it."""
 
 import asyncio
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -54,7 +53,8 @@ def woken(wait, store, reads):
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(wait)
         until(lambda: reads, "the first read")
-        time.sleep(IDLE_S)
+        with pytest.raises(TimeoutError):
+            waiting.result(IDLE_S)
         idle_reads = len(reads)
         store()
         result = waiting.result(DEADLINE_S / 2)
@@ -94,8 +94,8 @@ def test_taskiq(url, reads):
             await task.wait_result(timeout=0.05)
         reads.clear()
         waiting = asyncio.create_task(task.wait_result(0.01))
-        await asyncio.sleep(IDLE_S)
-        assert len(reads) <= 2
+        done, _ = await asyncio.wait([waiting], timeout=IDLE_S)
+        assert not done and len(reads) <= 2
         result = TaskiqResult(is_err=False, return_value=7, execution_time=0)
         await backend.set_result(task.task_id, result)
         assert (await asyncio.wait_for(waiting, DEADLINE_S)).return_value == 7
