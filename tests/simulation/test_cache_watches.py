@@ -10,6 +10,7 @@ from coterie.bench.verification.simulation.host import SimulatedHost
 from coterie.bench.verification.simulation.mix import CacheSetup
 from coterie.bus.frame import Kind
 from coterie.clients.cache.watching import EntryWatcher
+from coterie.clients.core.cache.watches import Watches
 from coterie.clients.core.policy import QUIET_S
 from coterie.protocols.mesi.home import watchers
 from coterie.protocols.mesi.home.directory import WATCHER_IDLE_S
@@ -118,6 +119,18 @@ def test_a_lost_notification_is_made_up_for(site, monkeypatch, is_last):
     if not is_last:
         site.set("other", b"")
     site.fleet.until(lambda: seen["k"] == [None, b"1"], QUIET_S if is_last else 0.2)
+
+
+def test_a_read_that_a_notification_overtakes_is_repeated(site, monkeypatch):
+    seen, late = site.watch("k"), []
+    with monkeypatch.context() as patch:
+        patch.setattr(Watches, "_on_read", lambda *arguments: late.append(arguments))
+        task = site.writer.spawn(site.writer.client.cache("c").delete("k"))  # changes nothing
+        site.fleet.until(lambda: task.done() and late, 1)
+    site.set("k", b"1")
+    site.fleet.wait(0.1)
+    Watches._on_read(*late.pop())
+    site.fleet.until(lambda: seen["k"] == [None, b"1"], QUIET_S)
 
 
 def test_a_watch_follows_a_new_home_at_once(site):
