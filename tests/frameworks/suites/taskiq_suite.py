@@ -48,7 +48,7 @@ class QueueBroker(CoterieBroker):
     wait_all = wait_tasks
 
     async def forget(self, task_id):
-        assert await self._site.async_cache("taskiq.results").delete(coterie.key(task_id))
+        assert await self._site.async_result_cache("taskiq.results").delete(coterie.key(task_id))
 
 
 class WorkingBroker(QueueBroker):
