@@ -444,6 +444,7 @@ def test_only_a_small_queue_may_split_its_backlog_on_a_short_node(env):
     assert not env.admits(Put("q", (Row(b"x"),), key="key"))
 
 
+@pytest.mark.slow
 def test_a_short_node_still_cancels_by_key(env):
     for number in range(400):
         env.request(Put("q", (Row(b"x" * 100),), key=str(number)))

@@ -119,6 +119,6 @@ def test_reserved_credit_counts_only_a_delivery_that_can_be_spared(env, max_deli
     env.request(UpdateCredit((ConsumerCredit("q", 1, 0, 2, 2, begun=False, reserved=True),)))
     (first,) = after(env, put(b""))[0].deliveries
     assert env.kinds() == ["Put", "Lease"] and first.begun == (max_deliveries == 2)
-    assert env.request(GetStats("q"))[0].queues[0].outcomes_unknown
+    assert not env.request(GetStats("q"))[0].queues[0].outcomes_unknown
     (second,) = after(env, Settle("q", (Settlement(first.id, first.token, NACK),)))[0].deliveries
     assert not second.begun
