@@ -51,12 +51,14 @@ class Stamper:
             return replace(operation, worker=self.worker_name(client))
         elif kind is PutSchedule:
             return self.with_first_run(operation)
-        elif kind is RescheduleMessages and self._keeps_due_times():
+        elif kind is RescheduleMessages and (operation.at_us or self._keeps_due_times()):
             return replace(operation, wall_offset_us=self._wall_offset())
         return operation
 
     def _keeps_due_times(self) -> bool:
-        return self._port.moment(self._group).supports(features.WHOLE_JOBS)
+        """A replica that has applied nothing does not yet know the cluster's version."""
+        moment = self._port.moment(self._group)
+        return moment.number > 0 and moment.supports(features.WHOLE_JOBS)
 
     def _named(self, settle: Settle, client: ClientId) -> Settle:
         if not (worker := self.worker_name(client)):
