@@ -29,7 +29,7 @@ class Seconds(click.types.FloatParamType):
 
 
 class Time(click.types.StringParamType):
-    """A time in ISO 8601. Without a zone, it is this machine's local time."""
+    """Parses an option's time, in ISO 8601. Without a zone, it is this machine's local time."""
 
     name = "time"
 

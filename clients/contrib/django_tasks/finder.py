@@ -147,7 +147,7 @@ class Finder(NamedTuple):
 
 
 def record_in(message: PeekedMessage) -> Record | None:
-    """Return a message's task, with the time that was last given to it. It may have none."""
+    """Decode the task in a message, with its current `run_after`. None if it is no task."""
     if (record := Record.decode_if_task(message.body)) is not None:
         as_run(record, message)
         is_earlier = earlier.is_earlier(message.body)

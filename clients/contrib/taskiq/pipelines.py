@@ -42,7 +42,10 @@ def check_steps(broker: AsyncBroker, body: bytes) -> None:
 
 
 class PipelineKeeper(TaskiqMiddleware):
-    """It must come before `PipelineMiddleware`, so that its `post_save` runs afterwards."""
+    """Keeps the results that a pipeline's map or filter step waits for from being evicted.
+
+    It must come before `PipelineMiddleware`, so that its `post_save` runs afterwards.
+    """
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
         if self._next_step(result).get("step_type") == "filter":

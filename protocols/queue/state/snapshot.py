@@ -180,7 +180,8 @@ class UngroupedTurnsPart(msgspec.Struct, array_like=True, frozen=True, gc=False,
 
 
 class GroupPacesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Groups, each with its `planned_ns` and whether it is throttled. It precedes the records."""
+    """The state of a `group_rate`: each group's last planned lease, and whether it is throttled.
+    It precedes the records."""
 
     groups: list[tuple[str, int, bool]]
 

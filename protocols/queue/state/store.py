@@ -377,7 +377,7 @@ class MessageStore:
         return self.waiting.get(message) or self.delayed.get(message)
 
     def find_unleased(self, message: int) -> Record | None:
-        """As `unleased`, also for a message that has no record."""
+        """Return a ready or delayed message as a record, even if it is still in its batch."""
         return (
             None if message in self.leased else self.unleased(message) or self.find_fresh(message)
         )

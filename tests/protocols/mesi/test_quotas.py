@@ -145,7 +145,7 @@ def test_a_cache_below_the_floor_grows_at_the_cost_of_the_largest():
     before = cluster.call(1, Size("pages")).count
     assert write(cluster, "sessions", 50).memory >= FLOOR
     pages = cluster.logs[1].machine.tables["pages"]
-    assert len(pages.rows) < before and pages.memory >= 2 * FLOOR  # They share the quarter.
+    assert len(pages.rows) < before and pages.memory >= 2 * FLOOR  # They share what is kept.
     assert memory.measure_durable() <= LIMIT
 
 

@@ -68,7 +68,7 @@ class Watch:
         self._version, self._highest = entry.version, max(self._highest, entry.version)
 
     async def _await_arrival(self) -> None:
-        """Compare the watch with a node's cache until they agree."""
+        """Wait until the watch has yielded the key's last version. Raise if it stays behind."""
         process, stored, since_s = self._process, None, 0.0
         while not self._checker.has_store_lost_data or self._version != 0:
             await asyncio.sleep(COMPARE_S)

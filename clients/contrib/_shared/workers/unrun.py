@@ -73,7 +73,7 @@ def not_stored(holder_id: str) -> KeyExists:
 
 
 def held_by_other(holder: PeekedMessage) -> KeyExists:
-    """Return the error for a key whose message is no task of the sender's framework."""
+    """Return the error for a send whose key is taken by another program's message."""
     error = KeyExists(f"another program's message {holder.id} has the task's key; cancel it")
     error.detail = (holder.id,)
     return error
